@@ -31,8 +31,8 @@ def enable(
     """Enable automatic checkpointing, and restore the newest training state in ``directory``.
 
     Use this in programs that are started without an lmres agent. Call it on all ranks after creating the model and the
-    optimizer, and start the training loop at the session's ``resume_step``. If an agent already protects this worker,
-    the existing session is returned.
+    optimizer, and start the training loop at the session's ``resume_step``. If an agent protects this worker, that
+    agent saves the checkpoints, and its run continues from a newer one in ``directory``.
 
     Args:
         model: The module or modules being trained.
@@ -48,10 +48,6 @@ def enable(
         ValueError: If this process has already enabled checkpointing.
         ConfigError: If the directory is invalid or inaccessible, or its checkpoints cannot be restored.
     """
-    from lmres.adapters.session import attached_session
-
-    if (attached := attached_session()) is not None:
-        return attached
-    from lmres.autoresume.enabled.session import enable as start_session
+    from lmres.enabled.session import enable as start_session
 
     return start_session(model, optimizer, directory)

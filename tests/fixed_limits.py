@@ -82,9 +82,9 @@ LIMITS = {
         "rendezvous.protocol.planner.updates:MAX_ARGUMENT_CHARS": "characters in those arguments",
     },
     "Checkpoints without an agent": {
-        "autoresume.enabled.files:MAX_WRITE_FRACTION": "share of the time that `lmres.enable` aims to spend writing",
-        "autoresume.enabled.files:MEMORY_FRACTION": "share of the free host memory for its copy of the state",
-        "autoresume.enabled.termination:MAX_DEFER_S": "how long it defers SIGTERM to reach the end of a step",
+        "enabled.files:MAX_WRITE_FRACTION": "share of the time that `lmres.enable` aims to spend writing",
+        "enabled.files:MEMORY_FRACTION": "share of the free host memory for its copy of the state",
+        "enabled.termination:MAX_DEFER_S": "how long it defers SIGTERM to reach the end of a step",
     },
     "Other limits": {
         "quorum.epoch:MAX_GROUPS": (

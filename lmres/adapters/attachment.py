@@ -2,7 +2,6 @@
 
 import abc
 import atexit
-import functools
 import os
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -18,7 +17,6 @@ from lmres.adapters.detectors.registry import DETECTORS
 from lmres.adapters.detectors.replays import ReplayRunner
 from lmres.adapters.frameworks import builtin
 from lmres.adapters.interpose.patches import skip_compilation
-from lmres.adapters.loaders.passes import LoaderTracker
 from lmres.adapters.runtime import agent_link, cuda_graphs, loader_signals
 from lmres.adapters.runtime.reporter import Reporter
 from lmres.adapters.snapshots.checked_vault import CheckedVault
@@ -155,11 +153,6 @@ class Attachment(abc.ABC):
         self.resumer: ResumeListener | None = None
         self.has_failed = False
         """Whether the program has raised an exception that it did not catch."""
-
-    @functools.cached_property
-    def passes(self) -> LoaderTracker:
-        """Tracks the data loaders, from its first use on."""
-        return LoaderTracker(self.engine)
 
     def _report_divergence(self, reason: str) -> None:
         reason = f"the program's replicas can differ by design: {reason}"

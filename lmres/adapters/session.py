@@ -10,6 +10,7 @@ import operator
 import os
 import sys
 from collections.abc import Sequence
+from types import FrameType
 from typing import Any, ClassVar, SupportsIndex
 
 from lmres.adapters.runtime import agent_link
@@ -119,12 +120,15 @@ class Session:
             TypeError: If ``step`` is no integer.
             ValueError: If ``step`` is negative.
         """
+        return self._restore(step, sys._getframe(1))
+
+    def _restore(self, step: int, frame: FrameType) -> int:
         step = step_number("restore", step)
         attachment = self._inner.attachment
         if self._inner.replicas is not None:  # a replica heals like an unchanged program
             return step
         if attachment is not None:
-            return int(attachment.calls.restore(step, sys._getframe(1)))
+            return int(attachment.calls.restore(step, frame))
         from lmres.adapters.declared.steps import agree_on_own_step
 
         return agree_on_own_step(step, has_snapshot=False)
@@ -162,15 +166,6 @@ def step_number(method: str, step: SupportsIndex) -> int:
     if operator.index(step) < 0:
         raise ValueError(f"session.{method}: expected the number of completed steps, found {step}")
     return operator.index(step)
-
-
-def attached_session() -> Session | None:
-    """Return the session of a protected worker for ``lmres.enable``, whose caller starts at the resume step."""
-    worker = agent_link.current()
-    if worker is None or worker.attachment is None:
-        return None
-    worker.attachment.start_at_step()
-    return Session(worker)
 
 
 def session() -> Session | None:

@@ -41,8 +41,7 @@ class ProgramAttachment(Attachment):
         engine = context.create_engine(ProgramEngine)
         tensorboard.install(engine)
         ExperimentTrackers(engine)
-        self.passes = LoaderTracker(engine, fetch_hiding_newer_files)
-        contents = ProgramContents(engine, self.passes)
+        contents = ProgramContents(engine, LoaderTracker(engine, fetch_hiding_newer_files))
         super().__init__(context, engine, contents)
 
         self.outputs.is_earlier_output = functools.partial(places.is_loop_output, engine)
@@ -65,7 +64,7 @@ class ProgramAttachment(Attachment):
             engine, self.checkpointer, self.numerics, contents, context.reporter, self.signals, handlers, self.verifier
         )
         engine.set_end_listener(self.training_end)
-        self.calls = DeclaredCalls(self)
+        self.calls = DeclaredCalls(self, lambda: contents.passes)
 
     def resume(self, restored: RestoredSnapshot, settings: ResumeSettings | None = None) -> None:
         """Prepare to restore a snapshot, with the context's settings unless others are given."""
@@ -115,7 +114,7 @@ class ProgramAttachment(Attachment):
             self.checkpointer.flush()
         self.contents.paths.stop()
         self.contents.inputs.stop()
-        self.passes.track_only(lambda loader: False)
+        self.contents.passes.track_only(lambda loader: False)
         engine.listeners.clear()
         self.user_checkpoints.clear_hooks()
         self.user_checkpoints.read_scalars = set

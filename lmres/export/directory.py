@@ -24,7 +24,6 @@ from lmres.gemini.reading import CheckpointSource
 from lmres.link.version_history import VersionSpan
 from lmres.policy import paths
 
-_RUN_PATTERN = re.compile(r"[\w-]+-[0-9a-f]{24}")
 _MANIFEST_PATTERN = re.compile(r"rank-\d+\.json")
 
 
@@ -75,7 +74,7 @@ class CheckpointDirectory:
             if not isinstance(folder, Path):
                 continue
             root = folder.resolve()
-            if _RUN_PATTERN.fullmatch(root.parent.name):
+            if layout.RUN_PATTERN.fullmatch(root.parent.name):
                 root = root.parent
             if path.resolve().is_relative_to(root):
                 return True
@@ -94,7 +93,7 @@ def _step_folders_by_run(storage: Storage[StoragePath], root: StoragePath) -> It
     entries = _list_entries(storage, root)
     if layout.parse_step_folder(root) is not None or any(_MANIFEST_PATTERN.fullmatch(path.name) for path in entries):
         yield [root]
-    run_folders = [path for path in entries if _RUN_PATTERN.fullmatch(path.name)]
+    run_folders = [path for path in entries if layout.RUN_PATTERN.fullmatch(path.name)]
     for run in (root, *run_folders):
         yield [path for path in _list_entries(storage, run) if layout.parse_step_folder(path) is not None]
 

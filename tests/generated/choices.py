@@ -224,8 +224,8 @@ def draw(seed: int, fixed: Mapping[str, str] | None = None) -> Program:
         choices["second_fault"] = "none"  # the program may end itself before its first fault
     if choices["fault"] not in ("kill", "exception"):  # there are two jobs at most, and one standby
         choices["second_fault"] = re.sub("^(preemption|lost_host)", "kill", choices["second_fault"])
-    if choices["form"] != "unchanged":
-        choices |= {"library": "none", "stopping": "none"}  # the program would have to register them
+    if choices["form"] != "unchanged" and not LIBRARIES[choices["library"]].load:
+        choices["library"] = "none"  # no program could register it
     if choices["files"] == "cache":  # a job with other arguments may delete all that the loop has read back
         choices["outputs"] = choices["outputs"].replace("updated_json", "configuration")
         choices["outputs"] = "+".join(dict.fromkeys(choices["outputs"].split("+")))

@@ -833,12 +833,15 @@ WITH_CALLS = {
         epoch=_EPOCH_START + DATA["shuffled_list"].epoch,
         value=f"(make_batch($table, $order[at * BATCH : (at + 1) * BATCH]) for at in {_REST_OF_EPOCH})",
     ),
-    "loader_worker": replace(DATA["loader_worker"], setup=DATA["loader_worker"].setup.replace(", 0.1)", ")")),
     "stop_iteration": Snippet(
         step=LOOPS["stop_iteration"].step.replace(
             "iter(<batches>)\n                batch = next(batches)", "iter(<batches>)\n                continue"
         )
     ),
+}
+"""The choices that differ in a program with ``restore`` and ``end_step``, which can begin in the middle of an epoch."""
+
+WITHOUT_PATCHES = {
     "published_folders": Snippet(
         epoch=OUTPUTS["published_folders"].epoch.replace(
             "os.rename(", 'shutil.rmtree(f"{$out}/export-{epoch}", ignore_errors=True)\n        os.rename('
@@ -850,19 +853,5 @@ WITH_CALLS = {
         Path($out, f"recent-{epoch - 2}.pt").unlink(missing_ok=True)
         """
     ),
-    "rotation_by_rename": Snippet(
-        epoch="""
-        if epoch:
-            shutil.copy(f"{$out}/.epoch-{epoch - 1}", f"{$out}/previous.pt")
-        torch.save($net.state_dict(), f"{$out}/current.pt")
-        shutil.copy(f"{$out}/current.pt", f"{$out}/.epoch-{epoch}")
-        """
-    ),
-    "dated": FOLDERS["exist_ok"],
-    "numbered": FOLDERS["exist_ok"],
 }
-"""The choices that differ in a program with ``restore`` and ``end_step``.
-
-Such a program can begin in the middle of an epoch, repeat a step's file operations, and find its output folder again.
-Its loader's workers draw no random numbers, which a resume would change.
-"""
+"""The outputs that differ under ``workers.resume: declared``, where a step's file operations must bear repeating."""

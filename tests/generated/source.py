@@ -119,6 +119,8 @@ class _Writer:
         """The parameters and the body of each function that uses the training's variables."""
 
     def choose(self, table: dict[str, snippets.Snippet], name: str) -> snippets.Snippet:
+        if self.program["form"] == "declared" and name in snippets.WITHOUT_PATCHES:
+            return snippets.WITHOUT_PATCHES[name]
         return snippets.WITH_CALLS.get(name, table[name]) if self.has_calls else table[name]
 
     def on_rank_0(self, *blocks: str) -> str:
@@ -177,15 +179,13 @@ class _Writer:
     def restore(self) -> str:
         if not self.has_calls:
             return ""
-        parts = {"data": self.data, "state": self.state}
+        parts = {"data": self.data, "state": self.state, "library": self.library, "stopping": self.stopping}
         variables = {name: snippets.Snippet(save=f"${name}", load=f"${name} = part") for name in self.plain_variables()}
         variables |= {name: part for name, part in parts.items() if part.load and not part.added}
         items = ", ".join(f'"{name}": {part.save}' for name, part in variables.items())
         loads = (re.sub(r"\bpart\b", f'values["{name}"]', part.load) for name, part in variables.items())
         self.functions["get_variables"] = ("", f"return {{{items}}}")
         self.functions["set_variables"] = ("values", _lines(*loads))
-        # A checkpoint that lacks state must not replace a snapshot.
-        own_step = "$step" if self.is_complete else "min($step, $session.resume_step or $step)"
         return _lines(
             "$session = lmres.session()",
             under(
@@ -193,13 +193,13 @@ class _Writer:
                 "accessors = types.SimpleNamespace(state_dict=$get_variables, load_state_dict=$set_variables)",
                 '$session.add_state("variables", accessors)',
                 *(f'$session.add_state("{name}", {part.added})' for name, part in parts.items() if part.added),
-                f"$step = $session.restore({own_step})",
+                "$step = $session.restore($step)",
             ),
             "" if self.data.value else _SKIP_BATCHES,
         )
 
     def plain_variables(self) -> list[str]:
-        return ["total", "best", *["scale"] * (self.program["feedback"] == "each_epoch")]
+        return ["total", "best", *["scale"] * (self.program["feedback"] == "each_epoch"), *["mixture"] * bool(self.library.value)]
 
     def end_step(self, condition: str) -> str:
         flush = self.on_rank_0(*(output.flush for output in self.outputs))

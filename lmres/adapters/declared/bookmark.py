@@ -24,6 +24,7 @@ from lmres.adapters.steps.registry import ProgramObjects
 
 MAX_COPIED_BYTES = 256 << 10
 """The size up to which the tensors of the models, or of one registered object, are copied instead of sampled."""
+MAX_COPIED_BUFFER_BYTES = 16 << 20
 SAMPLED_TENSORS = 16
 SAMPLED_ELEMENTS = 32
 MAX_COPY_S = 0.001
@@ -39,7 +40,8 @@ _ATOMS = frozenset({type(None), bool, int, float, str, bytes})
 class _TensorMark:
     """The values of some tensors at one moment: all of them if they are small, and otherwise a sample."""
 
-    def __init__(self) -> None:
+    def __init__(self, max_bytes: int = MAX_COPIED_BYTES) -> None:
+        self._max_bytes = max_bytes
         self.is_complete = True
         self.marked: Sequence[torch.Tensor] = ()
         self._chosen: list[torch.Tensor] = []
@@ -66,7 +68,7 @@ class _TensorMark:
         with plain_tensor_ops():
             readable = (tensor for tensor in tensors if has_readable_values(local_part(tensor)))
             chosen = [tensor for tensor in readable if local_part(tensor).is_contiguous()]
-            self.is_complete = sum(local_part(tensor).nbytes for tensor in chosen) <= MAX_COPIED_BYTES
+            self.is_complete = sum(local_part(tensor).nbytes for tensor in chosen) <= self._max_bytes
             if not self.is_complete:
                 chosen = [chosen[0], *chosen[:: -(len(chosen) // SAMPLED_TENSORS + 1)]]
             self._chosen = chosen
@@ -181,9 +183,13 @@ class Bookmark:
     Args:
         objects: The program's models, optimizers and schedulers.
         added_states: The registered objects, by name. They must not change after the first ``set``.
+        copies_buffers: Whether the state must outlast a forward pass, which may change the models' buffers.
     """
 
-    def __init__(self, objects: ProgramObjects, added_states: Mapping[str, object]) -> None:
+    def __init__(
+        self, objects: ProgramObjects, added_states: Mapping[str, object], *, copies_buffers: bool = False
+    ) -> None:
+        self._copies_buffers = copies_buffers
         self._objects = objects
         self._added_states = added_states
         self._set_s = 0.0
@@ -218,6 +224,11 @@ class Bookmark:
         modules = objects.modules()
         buffers = [buffer for module in modules for buffer in module._buffers.values() if buffer is not None]
         parameters = objects.parameters(()) or objects.parameters(modules)
+        if self._copies_buffers and buffers:
+            self._tensor_states.append(
+                (_TensorMark(MAX_COPIED_BUFFER_BYTES), list({id(each): each for each in buffers}.values()))
+            )
+            buffers = []
         self._weights = list({id(tensor): tensor for tensor in (*buffers, *parameters)}.values())
         self._generators = named_generators(self._added_states)
         for name, added in self._added_states.items():

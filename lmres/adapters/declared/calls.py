@@ -19,6 +19,7 @@ from lmres.adapters.declared.setup_data import describe_data
 from lmres.adapters.declared.source import DeclaredSource
 from lmres.adapters.declared.states import track_loaders
 from lmres.adapters.interpose import patches, table
+from lmres.adapters.loaders.passes import LoaderTracker
 from lmres.adapters.runtime.interrupts import reraise_if_from_signal
 from lmres.adapters.steps.engine import StepEngine
 from lmres.adapters.steps.guard import Activity
@@ -57,10 +58,12 @@ class DeclaredCalls(StepListener):
     is captured when the program exits, or before it does something that would destroy that state.
 
     Attributes:
+        passes: Returns the tracker of data loaders.
         is_active: Whether the program is known, or required, to make the two calls.
     """
 
-    def __init__(self, attachment: Attachment) -> None:
+    def __init__(self, attachment: Attachment, passes: Callable[[], LoaderTracker]) -> None:
+        self.passes = passes
         self.is_active = False
         self._attachment = attachment
         self._engine = attachment.engine
@@ -117,7 +120,7 @@ class DeclaredCalls(StepListener):
                     end_setup()
                     attachment.outputs.end_setup()
                     states = attachment.contents.added_states
-                    track_loaders(states, lambda: attachment.passes, attachment.verifier.record_difference)
+                    track_loaders(states, self.passes, attachment.verifier.record_difference)
                     attachment.guard.run(lambda: self._describe_data(frame, own_step), Activity.SNAPSHOTS)
                     step = self._start(own_step)
             except CallError as error:

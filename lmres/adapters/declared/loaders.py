@@ -68,6 +68,7 @@ class LoaderState:
         self.old_world_size = 0
         self._is_stateful = streams.is_stateful(loader)
         self._name = ""
+        self._is_tracked_once = False
         self._passes: LoaderTracker | None = None
         self._on_difference: Callable[[str], None] = lambda _: None
         self._pending: State | None = None
@@ -84,11 +85,16 @@ class LoaderState:
         self._passes = passes
         self._on_difference = on_difference
         _tracked[id(self.source)] = self
-        passes.track_only(lambda loader: id(loader) in _tracked)
+        self._is_tracked_once = False
         owner = next(cls for cls in type(self.source).__mro__ if cls.__module__.startswith(("torch.", "torchdata.")))
         if owner not in _patched_classes:
             _patched_classes.add(owner)
             patches.wrap(table.REGISTERED_LOADERS, owner, "__iter__", _wrap_iter)
+
+    def continue_once(self, name: str, passes: LoaderTracker, on_difference: Callable[[str], None]) -> None:
+        """Continue the loaded pass at the next ``iter``. After that, the program's variables have the position."""
+        self.track(name, passes, on_difference)
+        self._is_tracked_once = True
 
     @property
     def _sampler(self) -> Any:
@@ -178,7 +184,7 @@ class LoaderState:
         """Return the part of a state that torchdata has made, if any."""
         return {key: value for key, value in state.items() if key != _NOTES and self._is_stateful} or None
 
-    def iterate(self, create: Callable[[], Any], call: object) -> _HeldPass:
+    def iterate(self, create: Callable[[], Any], call: object) -> object:
         """Implement ``iter(loader)``, whose original is ``create``. ``call`` identifies the place in the program."""
         state, self._pending = self._pending, None
         trial, self._on_trial = self._on_trial, None
@@ -197,6 +203,10 @@ class LoaderState:
             if state is not None:
                 self._repeat_last_pass(state)
             iterator = create()
+        if self._is_tracked_once:
+            del _tracked[id(self.source)]
+            self._passes = None
+            return iterator
         held = _HeldPass(iterator, self._used.setdefault)
         self._used[held] = None
         return held
@@ -285,6 +295,10 @@ class LoaderState:
 
         notes |= {"length": length, "batch_size": batch_size, "replicas": replicas, "is_converted": True}
         return {**(convert("", state) if old_batches else state), _NOTES: notes}
+
+
+def is_registered(loader: object) -> bool:
+    return id(loader) in _tracked
 
 
 def _wrap_iter(original: Callable[[Any], Any]) -> Callable[..., object]:

@@ -13,7 +13,7 @@ from torch.utils.data import DataLoader, IterableDataset
 
 from lmres.adapters.capture import rng, values
 from lmres.adapters.capture.reshard import Resharding
-from lmres.adapters.declared.loaders import LoaderState
+from lmres.adapters.declared.loaders import LoaderState, is_registered
 from lmres.adapters.loaders import streams
 from lmres.adapters.loaders.passes import LoaderTracker
 from lmres.adapters.runtime.interrupts import reraise_if_from_signal
@@ -158,6 +158,7 @@ def track_loaders(
             states[name] = LoaderState(state)
         if isinstance(states[name], LoaderState):
             states[name].track(name, passes(), on_difference)
+            passes().track_only(is_registered)
 
 
 def prepare_resize(states: Mapping[str, Any], stored: Mapping[str, Any], resharding: Resharding) -> None:

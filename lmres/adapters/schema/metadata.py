@@ -18,6 +18,8 @@ from lmres.adapters.schema.notes import Notes
 from lmres.adapters.schema.position import CallPath
 
 INITIAL_RNG = "generators at the first start"
+HEAD_RNG = "generators at the head of the loop"
+"""In a snapshot at the forward pass of a program with ``lmres.enable``, for a start without an agent."""
 NEXT_BATCH_HASH = "hash of the next batch"
 """The blob that the writer fills in when it seals a snapshot (see ``held_seal``). It is 0 if no batch was seen."""
 HASH_BYTES = 8

@@ -29,7 +29,7 @@ MAX_UNRECORDED_STEPS = 4
 
 
 class _Record(msgspec.Struct, frozen=True):
-    """The highest steps of a checkpoint that the run has continued from, that it has saved, and that it has abandoned."""
+    """The highest steps of the user checkpoints that the run has continued from, saved and abandoned."""
 
     adopted_step: int = 0
     saved_step: int = 0

@@ -30,7 +30,7 @@ class UserCheckpointHooks:
 
     Args:
         engine: Provides the program's current phase.
-        reporter: Sends the paths to the agent.
+        reporter: Sends the paths to the agent, if there is one.
         job_start_s: The job's start time in Unix seconds, to recognize the files that this job wrote.
 
     Attributes:
@@ -39,7 +39,7 @@ class UserCheckpointHooks:
         loaded_paths: The absolute local paths from which the setup has loaded, as far as they are known.
     """
 
-    def __init__(self, engine: Position, reporter: Reporter, job_start_s: float) -> None:
+    def __init__(self, engine: Position, reporter: Reporter | None, job_start_s: float) -> None:
         self.variables_before_load: set[tuple[str, object]] | None = None
         self.loaded_paths: set[str] = set()
         self.on_load: Callable[[str], None] = lambda _: None
@@ -119,7 +119,7 @@ class UserCheckpointHooks:
         if self._engine.phase == "setup" and self.variables_before_load is None:
             self.variables_before_load = self.read_scalars() if self._engine.resume_step else set()
 
-        if path and self._engine.phase not in ("seek", "live"):
+        if path and self._reporter is not None and self._engine.phase not in ("seek", "live"):
             try:
                 modified_s = os.stat(path).st_mtime  # noqa: PTH116
             except (OSError, ValueError):  # the program's load call will report the error
@@ -134,7 +134,7 @@ class UserCheckpointHooks:
         if self._engine.phase == "live" and self._engine.outside():
             for training_hook in self._training_save_hooks:
                 training_hook()
-        if path and self._engine.phase != "seek":
+        if path and self._reporter is not None and self._engine.phase != "seek":
             self._reporter.report_user_save(path)
             self.on_saved_path(path)
         self.on_saved_contents(contents)

@@ -1,1 +1,1 @@
-"""Implement ``lmres.enable``, which saves and restores checkpoints in a program that runs without an agent."""
+"""Find the iterations of a program that calls ``lmres.enable``, but not ``Session.end_step``."""

@@ -8,7 +8,7 @@ from types import FrameType
 from typing import NamedTuple, Protocol
 
 from lmres.adapters.runtime.call_stack import module_of
-from lmres.autoresume.interpose.line_watcher import SUSPENDABLE_FLAGS, LineWatcher
+from lmres.autoresume.interpose.line_watcher import ASYNC_FLAGS, LineWatcher
 from lmres.autoresume.program.loop_end import is_raising
 from lmres.autoresume.program.source import SourceLoop, function_for_frame
 
@@ -111,7 +111,7 @@ def _running_loops() -> list[tuple[FrameType, SourceLoop]]:
     frame: FrameType | None = sys._getframe()
     while frame is not None:
         package, _, _ = module_of(frame).partition(".")
-        if package not in ("torch", "lmres") and not frame.f_code.co_flags & SUSPENDABLE_FLAGS:
+        if package not in ("torch", "lmres") and not frame.f_code.co_flags & ASYNC_FLAGS:
             loops[:0] = [(frame, loop) for loop in function_for_frame(frame).active_loops(frame)]
         frame = frame.f_back
     return loops

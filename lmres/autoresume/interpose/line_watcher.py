@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import atexit
 import contextlib
+import dis
 import functools
 import itertools
 import operator
@@ -24,7 +25,8 @@ from lmres.adapters.interpose.patches import skip_compilation
 
 RETURN_LINE = 0
 """The line number that is reported when a watched frame returns."""
-SUSPENDABLE_FLAGS = CO_GENERATOR | CO_COROUTINE | CO_ASYNC_GENERATOR
+ASYNC_FLAGS = CO_COROUTINE | CO_ASYNC_GENERATOR
+SUSPENDABLE_FLAGS = CO_GENERATOR | ASYNC_FLAGS
 LineHandler = Callable[[FrameType, int], bool | None]
 """Returns True for a line that it does not need, if it needs no other line before the next ``rearm`` either."""
 _TOOL_IDS = (4, 3)
@@ -85,10 +87,12 @@ class _MonitoringLineWatcher:
                 return
             monitoring.register_callback(self._tool_id, monitoring.events.LINE, self._on_line_event)
             monitoring.register_callback(self._tool_id, monitoring.events.PY_RETURN, self._on_return_event)
+            monitoring.register_callback(self._tool_id, monitoring.events.JUMP, self._on_jump_event)
 
         self._codes = codes
+        events = monitoring.events.LINE | monitoring.events.PY_RETURN | monitoring.events.JUMP
         for code in codes:
-            monitoring.set_local_events(self._tool_id, code, monitoring.events.LINE | monitoring.events.PY_RETURN)
+            monitoring.set_local_events(self._tool_id, code, events)
 
     def rearm(self) -> None:
         """Do nothing, because ``sys.monitoring`` needs no trace function."""
@@ -101,6 +105,15 @@ class _MonitoringLineWatcher:
         frame = sys._getframe(1)
         if id(frame) in self._frame_ids and self._on_line(frame, line):
             return self._monitoring.DISABLE  # for this line, until ``stop``
+        return None
+
+    def _on_jump_event(self, code: CodeType, source: int, target: int) -> object:
+        """Report the next iteration of a loop on one line, which has no line event."""
+        frame = sys._getframe(1)
+        if target > source or frame.f_lineno != next(line for _, end, line in code.co_lines() if target < end):
+            return self._monitoring.DISABLE
+        if id(frame) in self._frame_ids:
+            self._on_line(frame, frame.f_lineno)
         return None
 
     def _on_return_event(self, code: CodeType, offset: int, value: object) -> None:
@@ -156,8 +169,15 @@ class _TracingLineWatcher:
         if event == "line":
             if self._on_line(frame, frame.f_lineno) and gettrace() == self._on_call:
                 settrace(None)
-        elif event == "return":
+        elif event == "return" and not _is_suspending(frame):
             self._on_line(frame, RETURN_LINE)
+
+
+def _is_suspending(frame: FrameType) -> bool:
+    """Return whether the return event of a frame is a ``yield``. Python 3.10 stops before a delegation."""
+    code = frame.f_code.co_code
+    names = [dis.opname[opcode] for opcode in code[frame.f_lasti : frame.f_lasti + 4 : 2]]
+    return names[:1] == ["YIELD_VALUE"] or names[1:] == ["YIELD_FROM"]
 
 
 class _ReturnToken:
@@ -188,6 +208,7 @@ LineWatcher = _MonitoringLineWatcher if sys.version_info >= (3, 12) else _Tracin
 
 for _callback in (
     _MonitoringLineWatcher._on_line_event,
+    _MonitoringLineWatcher._on_jump_event,
     _MonitoringLineWatcher._on_return_event,
     _TracingLineWatcher._on_call,
     _TracingLineWatcher._on_event,

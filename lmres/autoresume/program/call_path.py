@@ -365,9 +365,10 @@ class LoopTracker:
         if [active.site for active in training_loops] != [active.site for active in self.training_loops]:
             self._step_loops.clear()
         self.training_loops = training_loops
-        if training_loops and watch_exit and not self.problem:
+        if training_loops and watch_exit and (not self.problem or has_code(self.problem, "no_loop_head")):
             self.exit_watcher.watch(frames_and_loops[::-1])
-            self._step_loops[_stack_key(frame)] = step_loops
+            if not self.problem:
+                self._step_loops[_stack_key(frame)] = step_loops
         return bool(training_loops)
 
     def ignore_setup_step(self) -> None:

@@ -188,8 +188,8 @@ class ProgramEngine(StepEngine):
         else:
             super()._plan()
 
-    def stop_at_head(self) -> None:
-        """Handle the pending step boundary, if any, at the loop head instead of at the next forward."""
+    def stop_at_head(self, on_head: Callable[[FrameType], None] | None = None) -> None:
+        """Handle the pending step boundary, if any, at the loop head. ``on_head`` runs there instead, if given."""
         self.listeners.wake()
         if (
             self.step_state.last_optimizer is not None
@@ -197,7 +197,7 @@ class ProgramEngine(StepEngine):
             and not self.loops.problem
             and self.outside()
         ):
-            self.loops.stop_at_head(self._reach_boundary)
+            self.loops.stop_at_head(on_head or self._reach_boundary)
 
     def _on_header(self, frame: FrameType | None) -> None:
         self.notes.iteration_start_step = self.steps

@@ -20,7 +20,7 @@ from typing import Any, NamedTuple
 from lmres.adapters.variables import frames
 from lmres.adapters.variables.bytecode import ControlFlow, control_flow
 from lmres.adapters.variables.scopes import scope_of
-from lmres.autoresume.interpose.line_watcher import RETURN_LINE, SUSPENDABLE_FLAGS, LineWatcher
+from lmres.autoresume.interpose.line_watcher import ASYNC_FLAGS, RETURN_LINE, SUSPENDABLE_FLAGS, LineWatcher
 from lmres.autoresume.program.source import (
     RANGE_ITERATOR,
     SourceFunction,
@@ -108,7 +108,7 @@ class LoopExitWatcher:
             is_at_line_start: Whether the outermost frame has yet to execute its current line.
         """
         outermost_frame, _ = loops[0]
-        if outermost_frame.f_code.co_flags & SUSPENDABLE_FLAGS or not frames.has_known_layout():
+        if outermost_frame.f_code.co_flags & ASYNC_FLAGS or not frames.has_known_layout():
             return
 
         key = [(id(frame), loop) for frame, loop in loops]
@@ -130,8 +130,10 @@ class LoopExitWatcher:
 
         watched_frames = []
         for watched in reversed(self._watched):
+            frame, loop = loops[watched.level]
             watched.pending_exit = None
-            frame, _ = loops[watched.level]
+            if watched.level == 0 and frame is not loops[-1][0] and _is_in_iterator(frame):  # that may never yield
+                watched.pending_exit = _header_exit(frame, loop)
             watched_frames.append(frame)
         self._line_watcher.watch(watched_frames)
         if is_at_line_start:
@@ -188,6 +190,11 @@ class LoopExitWatcher:
         if loop_exit is not None:
             with frames.override_position(frame, loop_exit.offset, loop_exit.iterators):
                 self._on_exit(frame, loop_exit._replace(is_inner=watched.level > 0))
+
+
+def _is_in_iterator(frame: FrameType) -> bool:
+    flow = control_flow(frame.f_code)
+    return flow.instructions[flow.index(frame.f_lasti)].opname == "FOR_ITER"
 
 
 def _is_in_step_wrapper(loop_frame: FrameType) -> bool:

@@ -37,6 +37,7 @@ from lmres.adapters.schema.findings import Finding
 from lmres.adapters.schema.metadata import (
     BASELINE_GRAPH,
     GRAPH,
+    HEAD_RNG,
     LIST_ORDERS,
     SetupMetadata,
     SnapshotMetadata,
@@ -103,6 +104,8 @@ class ProgramContents(StateContents):
 
     def __init__(self, engine: ProgramEngine, passes: LoaderTracker) -> None:
         super().__init__(engine)
+        self.head_rng = (-1, b"")
+        """A step, and the packed RNG states at the loop head that has followed it."""
         self.passes = passes
         self.baseline = Baseline()
         self.packages = PackageState()
@@ -330,6 +333,8 @@ class ProgramContents(StateContents):
             **self.common_metadata(process_id),
         )
         blobs = {GRAPH: encoded_graph, BASELINE_GRAPH: self._encoded_baseline, LIST_ORDERS: encode(self.list_orders)}
+        if arguments is not None and self.head_rng[0] == engine.steps:
+            blobs[HEAD_RNG] = self.head_rng[1]
         return self.assemble(metadata, blobs, tensors=walked.tensors, device_rows=walked.parts)
 
     def _record_transactions(self, walked: WalkResult) -> None:

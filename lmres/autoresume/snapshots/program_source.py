@@ -3,6 +3,7 @@
 from collections.abc import Callable, Mapping, Sequence
 from types import FrameType
 
+from lmres.adapters.capture import rng
 from lmres.adapters.capture.async_reads import DeviceAssumption
 from lmres.adapters.capture.state import CollectedState, TrainingState
 from lmres.adapters.schema.findings import Finding
@@ -52,8 +53,10 @@ class ProgramSource(SnapshotSource):
         self._handlers = handlers
 
     def prepare_capture(self) -> None:
-        if not self._engine.captures_at_forward:
-            self._engine.stop_at_head()
+        self._engine.stop_at_head(self._keep_head_rng if self._engine.captures_at_forward else None)
+
+    def _keep_head_rng(self, frame: FrameType) -> None:
+        self._contents.head_rng = self._engine.steps, rng.pack(rng.get_rng())
 
     def on_boundary(self, step: int, capture_point: CapturePoint | None) -> None:
         if capture_point is None:

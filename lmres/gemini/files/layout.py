@@ -99,6 +99,7 @@ _MAX_PROBED_STEPS = 16
 _MAX_PROBED_ENTRIES = 1024
 _STEP_PATTERN = re.compile(r"step-(\d{12,19})-g(\d{6,18})")
 _SKIPPED_PATTERN = re.compile(r"skipped-([1-9]\d{0,17})-([1-9]\d{0,17})")
+RUN_PATTERN = re.compile(r"[\w-]+-[0-9a-f]{24}")
 _RANK_PATTERN = re.compile(rf"rank-(\d{{6,18}})\.(safetensors|own|json|{'|'.join(UNUSED_EXTENSIONS)})")
 
 
@@ -477,6 +478,19 @@ def has_steps(directory: str | StoragePath, run_id: str) -> bool:
     """Return whether a run has a folder for any step."""
     reader, run = _open_run(directory, run_id)
     return bool(reader.list_steps(run))
+
+
+def list_runs(directory: StoragePath) -> list[str]:
+    """Return the ids of the runs that have a readable manifest of rank 0 in a directory. Raises OSError."""
+    storage = open_storage(directory)
+    run_ids = []
+    for run in (path for path in storage.list(directory) if RUN_PATTERN.fullmatch(path.name)):
+        with contextlib.suppress(PermissionError, NotADirectoryError):  # it is another user's, or no run
+            for folder in filter(parse_step_folder, storage.list(run)):
+                with contextlib.suppress(FileNotFoundError, RecordError):
+                    run_ids.append(read_manifest(storage, folder / manifest_name(0))[0])
+                    break
+    return run_ids
 
 
 def with_markers(copy: SnapshotInfo, names: Collection[str]) -> SnapshotInfo:

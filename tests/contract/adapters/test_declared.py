@@ -69,7 +69,7 @@ def resumes_exactly(trial: Trial, *steps: int, **given) -> None:
 
 @pytest.mark.parametrize(
     "data",
-    ["torch", "torch+workers", "torch+persistent", "shuffled", "own_shuffled", "stream", "global", "generator"],
+    ["torch", "torch+workers", "torch+noise", "torch+persistent", "shuffled", "own_shuffled", "stream", "global", "generator"],
 )
 def test_a_resume_continues_with_the_right_batch_and_random_numbers(trainer, data):
     """Step 10 ends an epoch."""
@@ -77,7 +77,7 @@ def test_a_resume_continues_with_the_right_batch_and_random_numbers(trainer, dat
 
 
 @pytest.mark.parametrize(
-    "data", ["torchdata", "torchdata+workers", "torchdata_plain", "torchdata_shuffled", "torchdata_own_shuffled"]
+    "data", ["torchdata", "torchdata+workers", "torchdata+noise", "torchdata+persistent", "torchdata_plain", "torchdata_shuffled", "torchdata_own_shuffled"]
 )
 def test_a_torchdata_loader_continues_too(torchdata_trainer, data):
     resumes_exactly(torchdata_trainer(data, "24"), 7, 10, **DECLARED)
@@ -94,14 +94,6 @@ def test_an_epoch_that_follows_from_the_step_begins_with_its_first_batch(trainer
     recorded = trial.recorded(10, **DECLARED)
     losses = [line.split()[:4] for line in lines(succeeded(trial.resumed(10, **DECLARED)), "step")]
     assert losses == [line.split()[:4] for line in lines(recorded, "step")[10:]]
-
-
-def test_random_numbers_in_a_loaders_workers_lower_the_level_and_stop_nothing(trainer):
-    trial = trainer("torch+noise")
-    recorded = trial.recorded(7, **DECLARED)
-    life = succeeded(trial.resumed(7, **DECLARED))
-    samples = [[line.partition("epoch")[2] for line in lines(each, "step")] for each in (recorded, life)]
-    assert life.level[0] == "state" and samples[1] == samples[0][7:]
 
 
 def test_an_unregistered_loader_is_noticed_by_its_batch(trainer):
@@ -139,8 +131,8 @@ def test_a_running_training_adopts_lmres(trainer, tmp_path, resume):
 
 
 @both_modes
-@pytest.mark.parametrize(("settings", "start"), [({}, 15), ({"distrusts_log": True}, 12)])
-def test_a_newer_checkpoint_of_the_program_is_kept_except_in_a_rollback(trainer, resume, settings, start):
+@pytest.mark.parametrize(("settings", "start"), [({}, 15), ({"distrusts_log": True}, 12), ({"reached_step": 16}, 12)])
+def test_a_newer_checkpoint_is_kept_unless_the_run_has_saved_it(trainer, resume, settings, start):
     trial = trainer("stream", "saves", "ddp", ranks=2)
     recorded = trial.recorded(12, 16, resume=resume)
     life = succeeded(trial.resumed(12, files=16, resume=resume, settings=settings))

@@ -13,8 +13,9 @@ from pathlib import Path
 
 import pytest
 
-from lmres.autoresume.enabled.files import LOCK_NAME, RUN_ID, complete_keys
 from lmres.drill.cluster import free_port
+from lmres.enabled.files import LOCK_NAME
+from lmres.enabled.reading import RUN_ID, complete_keys
 from lmres.gemini.files.layout import run_folder, scan
 from tests.contract.gemini.fuse_bucket import bucket
 from tests.contract.resume_kit import COMMON, Nursery, Trial

@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from lmres.autoresume.enabled.files import RUN_ID, complete_keys
 from lmres.drill.cluster import free_port
+from lmres.enabled.reading import RUN_ID, complete_keys
 from lmres.gemini.files.layout import scan
 from tests.e2e.kit.forked import ForkedProcess, start_python
 from tests.support.waiting import until
@@ -31,7 +31,7 @@ optimizer = torch.optim.AdamW(model.parameters(), 0.01)
 schedule = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.99)
 session = lmres.enable(model, optimizer, directory=sys.argv[1])
 session.add_state("schedule", schedule)
-lmres.autoresume.enabled.files.checkpoint_interval = lambda **_: 16  # however fast this disk is
+lmres.enabled.files.checkpoint_interval = lambda **_: 16  # however fast this disk is
 
 
 def update(step, fails=False):
@@ -65,6 +65,23 @@ for epoch in range(step // 3, END // 3):
     schedule.step()""",
     "exception before the step": FOR.replace("update(step)", "update(step, fails=step == END < TOTAL)"),
     "exception after the step": FOR + "    if step + 1 == END < TOTAL:\n        raise RuntimeError('a full disk')",
+    "one line": "for step in range(step, END): update(step); schedule.step()",
+    "generator": """
+def steps(first):
+    for step in range(first, END):
+        update(step)
+        if step % 2:
+            yield
+        schedule.step()
+for _ in steps(step):
+    pass""",
+    "generator without a consumer's loop": """
+def steps(first):
+    for step in range(first, END):
+        update(step)
+        schedule.step()
+        yield
+list(steps(step))""",
     "exit": FOR + "    if step + 1 == END < TOTAL:\n        sys.exit(0)",
 }
 
@@ -118,9 +135,9 @@ def test_an_iteration_that_fails_before_its_scheduler_is_not_saved(tmp_path: Pat
     assert final(run(tmp_path, "files", 60)) == final(run(tmp_path, "clean", 60))
 
 
-@pytest.mark.parametrize("ranks", [1, 2])
-def test_sigterm_ends_all_ranks_after_one_saved_step(tmp_path: Path, ranks: int) -> None:
-    (tmp_path / "train.py").write_text(PROGRAM.format(loop=FOR))
+@pytest.mark.parametrize(("loop", "ranks"), [("for", 1), ("for", 2), ("one line", 1), ("generator", 1)])
+def test_sigterm_ends_all_ranks_after_one_saved_step(tmp_path: Path, loop: str, ranks: int) -> None:
+    (tmp_path / "train.py").write_text(PROGRAM.format(loop=LOOPS[loop].replace("END", "TOTAL")))
     log = tmp_path / "files-0.log"
     with started(tmp_path, "files", -1, ranks) as processes:
         for rank, process in enumerate(processes):

@@ -11,8 +11,8 @@ import torch
 import xxhash
 
 import lmres
-from lmres.autoresume.enabled.files import RUN_ID
 from lmres.cli.main import main
+from lmres.enabled.reading import RUN_ID
 from lmres.errors import ConfigError
 from lmres.gemini.files import layout
 from lmres.gemini.files.damage import describe_skipped_steps

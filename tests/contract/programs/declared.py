@@ -101,7 +101,7 @@ def data_source():
         return lambda: itertools.repeat((torch.tensor([0]), draw)), generator, None
 
     kind, _, workers = DATA.partition("+")
-    samples = Samples(noise=0.1 * (workers in ("", "noise")))
+    samples = Samples(noise=0.1 * (workers != "workers"))
     loader_class, sampler_class = DataLoader, DistributedSampler
     if kind.startswith("torchdata"):
         from torchdata.stateful_dataloader import StatefulDataLoader, sampler

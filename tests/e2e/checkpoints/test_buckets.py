@@ -10,8 +10,8 @@ from typing import Any
 
 import pytest
 
-from lmres.autoresume.enabled.files import RUN_ID
 from lmres.drill.cluster import C10D, ClusterError
+from lmres.enabled.reading import RUN_ID
 from lmres.gemini.files.layout import scan
 from lmres.gemini.protocol.inventory import complete_checkpoints
 from tests.e2e.kit.cluster import wait_until

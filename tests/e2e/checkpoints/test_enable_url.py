@@ -4,7 +4,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from lmres.autoresume.enabled import files
+from lmres.enabled import files, waits
 from lmres.errors import ConfigError
 from lmres.gemini.files.bucket import client
 from lmres.gemini.files.layout import run_folder
@@ -27,7 +27,7 @@ from tests.unit.autoresume.enable_kit import (
 @pytest.fixture
 def gate(server: S3Server, monkeypatch: pytest.MonkeyPatch) -> Iterator[Gate]:
     monkeypatch.setattr(client, "MAX_ATTEMPTS", 1)
-    monkeypatch.setattr(files, "_WARN_AFTER_S", 120.0)  # on a busy machine the first request takes seconds
+    monkeypatch.setattr(waits, "_WARN_AFTER_S", 120.0)  # on a busy machine the first request takes seconds
     monkeypatch.setattr(files, "SLOW_WRITE_BASE_S", 120.0)
     with gate_before(server) as opened:
         yield opened
@@ -128,7 +128,7 @@ def test_a_store_that_cannot_be_read_is_not_taken_for_empty(
     with pytest.raises(ConfigError, match="s3://typo does not exist"):
         Program("s3://typo/run")
     gate.busy = ""
-    monkeypatch.setattr(files, "STORAGE_TIMEOUT_S", 1.0)
+    monkeypatch.setattr(waits, "STORAGE_TIMEOUT_S", 1.0)
     with pytest.raises(ConfigError, match=r"is throttling requests|no response within|did not respond"):
         Program(url)
 

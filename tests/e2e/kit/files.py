@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from lmres.autoresume.enabled.files import complete_keys
+from lmres.enabled.reading import complete_keys
 from lmres.gemini.files.layout import scan
 from tests.e2e.kit.cluster import wait_until
 from tests.e2e.kit.running import Run, running

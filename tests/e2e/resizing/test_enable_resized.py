@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from lmres.autoresume.enabled.files import RUN_ID, complete_keys
+from lmres.enabled.reading import RUN_ID, complete_keys
 from lmres.gemini.files.layout import scan
 from tests.contract.autoresume.resize_kit import lines
 from tests.contract.gemini.files_kit import tree

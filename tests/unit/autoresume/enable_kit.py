@@ -11,8 +11,8 @@ import torch
 
 import lmres
 from lmres.adapters.session import Session
-from lmres.autoresume.enabled import files
-from lmres.autoresume.enabled.files import RUN_ID
+from lmres.enabled import waits
+from lmres.enabled.reading import RUN_ID
 from lmres.gemini.files.layout import scan
 
 
@@ -22,7 +22,7 @@ def fixture_new_process(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     monkeypatch.setattr(Session, "enabled", None)
     monkeypatch.setattr(torch.amp.GradScaler, "step", torch.amp.GradScaler.step)
     monkeypatch.delenv("WORLD_SIZE", raising=False)
-    files.log_once.cache_clear()
+    waits.log_once.cache_clear()
     yield
     if Session.enabled is not None:
         Session.enabled.detach()

@@ -15,10 +15,11 @@ import pytest
 import torch
 
 import lmres
-from lmres.autoresume.enabled import files
-from lmres.autoresume.enabled.files import RETENTION, RUN_ID, checkpoint_interval, complete_keys
-from lmres.autoresume.enabled.session import trace_iteration_end
+from lmres.autoresume.enabled.follower import trace_iteration_end
 from lmres.autoresume.interpose.tracing import Tracing, gettrace
+from lmres.enabled import files
+from lmres.enabled.files import RETENTION, checkpoint_interval
+from lmres.enabled.reading import RUN_ID, complete_keys
 from lmres.errors import ConfigError
 from lmres.gemini.files import write
 from lmres.gemini.files.layout import run_folder
@@ -63,12 +64,6 @@ def test_a_directory_that_is_a_file(tmp_path: Path) -> None:
     (tmp_path / "file").touch()
     with pytest.raises(ConfigError, match=r"/file.*Not a directory"):
         Program(tmp_path / "file")
-
-
-def test_the_state_of_another_number_of_ranks(tmp_path: Path) -> None:
-    make().write(tmp_path, run_id=RUN_ID)
-    with pytest.raises(ConfigError, match=r"2 ranks.*2 nodes.*\b1 rank"):
-        Program(tmp_path)
 
 
 def test_another_program_in_the_same_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from lmres.autoresume.enabled import files
+from lmres.enabled import reading, files, waits
 from lmres.errors import CaptureError, ConfigError
 from lmres.gemini.files import layout
 from tests.contract.gemini.files_kit import clone, rewrite, tree
@@ -46,7 +46,7 @@ def test_a_state_of_an_unknown_format_is_refused(tmp_path: Path, monkeypatch: py
     def unknown(*_: Any) -> None:
         raise CaptureError("format 9")
 
-    monkeypatch.setattr(files, "read", unknown)
+    monkeypatch.setattr(reading, "read", unknown)
     refused(tmp_path, "step 3 .*format 9")
 
 
@@ -60,7 +60,7 @@ def test_damaged_manifests_are_refused(tmp_path: Path) -> None:
 @pytest.mark.usefixtures("newest")
 def test_a_directory_that_never_answers_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     over = threading.Event()
-    monkeypatch.setattr(files, "STORAGE_TIMEOUT_S", 1.0)
+    monkeypatch.setattr(waits, "STORAGE_TIMEOUT_S", 1.0)
     monkeypatch.setattr(layout, "scan", lambda *_: over.wait(60) and layout.ScanResult())
     refused(tmp_path, "did not respond")
     over.set()

@@ -13,10 +13,10 @@ from common import bits
 from torch import nn
 
 import lmres
-from lmres.autoresume.enabled import files
+from lmres.enabled import files, sharing
 
 LAYOUT, DIRECTORY, STEPS = sys.argv[1:]
-files.SLOW_WRITE_BASE_S = files.WRITER_START_TIMEOUT_S = 60  # a busy machine must not change the result
+files.SLOW_WRITE_BASE_S = sharing.WRITER_START_TIMEOUT_S = 60  # a busy machine must not change the result
 
 
 def report(step):
@@ -37,7 +37,7 @@ report(session.resume_step)
 for step in range(session.resume_step, int(STEPS)):
     if step == 1 and LAYOUT == "writer leaves out":
         session._files.wait()
-        files.WRITER_START_TIMEOUT_S = 0.1
+        sharing.WRITER_START_TIMEOUT_S = 0.1
         if dist.get_rank() == 0:
             session.detach()
     optimizer.zero_grad()

@@ -1,9 +1,8 @@
-"""Read and write the checkpoints of ``lmres.enable`` in a folder or object store URL that all ranks share.
+"""Write the checkpoints of ``lmres.enable`` in a folder or object store URL that all ranks share.
 
 The design follows these rules:
 
-1. All ranks restore the same step: the newest step that every rank has saved, read and verified. Rank 0 scans the
-   directory, and the ranks agree through ``torch.distributed``.
+1. All ranks restore the same step (``reading``).
 2. A background thread writes each checkpoint from dedicated buffers, with the same ``WriteJob`` that vaults use
    (``gemini.files.job``).
 3. Rank 0 prunes old steps of the current lineage with the default ``Retention``, which keeps two complete checkpoints.
@@ -14,7 +13,7 @@ The design follows these rules:
 7. A URL cannot be locked. The program that started last owns it, and earlier programs stop pruning. So does a program
    that has lost the lock of a folder while it was suspended (``folder_lock``).
 8. A checkpoint from a different world size is resharded (``capture.reshard``), and its lineage continues.
-9. The part that replicas share is written only once (``SharedPartDeduplicator``).
+9. The part that replicas share is written only once (``sharing``).
 """
 
 import contextlib
@@ -23,26 +22,25 @@ import functools
 import math
 import os
 import secrets
-import sys
 import time
-from collections.abc import Callable, Hashable, Iterator, Sequence
+from collections.abc import Callable, Hashable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor, wait
 from pathlib import Path
-from typing import Any, NamedTuple, TypeVar
 
 import torch
-import torch.distributed as dist
 
 from lmres.adapters.capture.copy import CopyResult
-from lmres.adapters.capture.layout import Layout, LoadedSnapshot, read
-from lmres.adapters.capture.reshard import Resharding
+from lmres.adapters.capture.layout import Layout
 from lmres.adapters.capture.state import CollectedState
 from lmres.adapters.detectors.numbers.inspection import has_nan
 from lmres.adapters.snapshots.destination import Buffer, Capture, Destination, Urgency
-from lmres.autoresume.enabled.folder_lock import FolderLock
-from lmres.errors import CaptureError, ConfigError, DurableError, LmresError, ReshardRefused, StateError
+from lmres.adapters.snapshots.own_checkpoints import OwnCheckpoints
+from lmres.enabled.collectives import RankCollectives
+from lmres.enabled.folder_lock import FolderLock
+from lmres.enabled.reading import RUN_ID, CheckpointReader, RankCheckpoint, complete_keys, read_record
+from lmres.enabled.sharing import SharedPartDeduplicator
+from lmres.enabled.waits import log_once, run_with_retries, run_with_timeout
 from lmres.gemini.files import layout, mount, write
-from lmres.gemini.files.damage import Damage, DamagedFile, describe_damage, describe_skipped_steps
 from lmres.gemini.files.job import STANDALONE, SnapshotToWrite, WriteJob
 from lmres.gemini.files.storage import open_storage
 from lmres.gemini.files.storage_path import StoragePath, Url
@@ -52,27 +50,15 @@ from lmres.gemini.protocol.inventory import (
     SnapshotInfo,
     SnapshotKey,
     StatePart,
-    complete_checkpoints,
-    donor_rank,
-    shared_part_writers,
 )
 from lmres.gemini.protocol.retention import Retention
-from lmres.gemini.reading import CheckpointSource
 from lmres.gemini.wire.loop import lower_priority
-from lmres.system.daemon_threads import call_with_timeout
+from lmres.system.atomic_files import write_atomically
 from lmres.system.file_locks import try_lock
-from lmres.system.formatting import pluralize
 
-T = TypeVar("T")
-RUN_ID = "enable"
 LOCK_NAME = ".lock"
 LOCK_TIMEOUT_S = 100.0
 """How long to wait for a program that is still using the directory."""
-STORAGE_TIMEOUT_S = 300.0
-"""How long the storage may take to respond. The waiting ranks' default collective timeout is at least 600 s."""
-_WARN_AFTER_S = 5.0
-_RETRY_INTERVAL_S = 1.0
-_START_OVER_HINT = "or use another directory to start from scratch"
 RETENTION = Retention()
 MAX_WRITE_FRACTION = 0.1
 """The maximum fraction of the time that a rank spends writing checkpoints."""
@@ -83,29 +69,6 @@ _FAILED_WRITE_S = 1.0
 RESERVE_HEADROOM = 1.25
 MEMORY_FRACTION = 0.5
 """The fraction of the host's free memory that the copy of the training state may use."""
-MIN_DEDUP_BYTES = 64 << 10
-"""The minimum size of a deduplicated shared part. Writing a smaller part is faster than waiting for another rank."""
-WRITER_START_TIMEOUT_S = 2.0
-"""How long a replica waits for its writer rank to start, before it assumes that the writer skips this step."""
-_MIN_POLL_S = 0.005
-
-
-@functools.cache
-def log_once(text: str) -> None:
-    """Print a message once."""
-    sys.stderr.write(f"lmres: {text}\n")
-
-
-class RankCheckpoint(NamedTuple):
-    """The checkpoint data that this rank restores.
-
-    Attributes:
-        loaded: The tensors and metadata. If the world size has changed, they are based on a donor rank's checkpoint.
-        resharding: The conversion from the saved world size, or None if the world size is unchanged.
-    """
-
-    loaded: LoadedSnapshot
-    resharding: Resharding | None
 
 
 def _topology(world_size: int) -> str:
@@ -113,175 +76,11 @@ def _topology(world_size: int) -> str:
     return "1 rank" if world_size == 1 else f"{world_size} ranks"
 
 
-def complete_keys(checkpoints: Sequence[SnapshotInfo]) -> list[SnapshotKey]:
-    """Return the keys of the checkpoints that all ranks have saved, newest first."""
-    return sorted(complete_checkpoints(checkpoints), reverse=True)
-
-
 def checkpoint_interval(*, write_s: float, step_s: float) -> int:
     """Return the checkpoint interval in steps: the smallest power of two that satisfies ``MAX_WRITE_FRACTION``."""
     write_budget_per_step_s = MAX_WRITE_FRACTION * max(step_s, 1e-6)
     min_steps = max(write_s, 1e-6) / write_budget_per_step_s
     return 1 << max(0, math.ceil(math.log2(min_steps)))
-
-
-def _run_with_timeout(directory: StoragePath, work: Callable[[], T]) -> T:
-    """Run a storage operation that may hang in a daemon thread. Raises TimeoutError after ``STORAGE_TIMEOUT_S``."""
-    message = f"waiting up to {STORAGE_TIMEOUT_S:g} s for {directory} to respond"
-    return call_with_timeout(STORAGE_TIMEOUT_S, work, on_slow=lambda: log_once(message), slow_s=_WARN_AFTER_S)
-
-
-def _run_with_retries(directory: Url, work: Callable[[], T]) -> T:
-    """Run an object store operation, retrying transient errors for up to ``STORAGE_TIMEOUT_S``."""
-    deadline_s = time.monotonic() + STORAGE_TIMEOUT_S
-    failures: list[OSError] = []
-
-    def retry() -> T:
-        while True:
-            try:
-                return work()
-            except OSError as error:
-                if isinstance(error, (PermissionError, FileNotFoundError)) or time.monotonic() > deadline_s:
-                    raise
-                if not failures:
-                    log_once(f"failed to access {directory}: {error}; retrying, because it may hold a checkpoint")
-                failures.append(error)
-            time.sleep(_RETRY_INTERVAL_S)
-
-    try:
-        return _run_with_timeout(directory, retry)
-    except TimeoutError as error:
-        if failures:
-            raise failures[-1] from None
-        raise error from None
-
-
-class RankCollectives:
-    """Object collectives on the default process group that also work in a single process.
-
-    Every method must be called on all ranks.
-
-    Args:
-        device: The model's device. A CUDA device is made current during the collectives.
-
-    Raises:
-        ConfigError: ``WORLD_SIZE`` is greater than 1, but the process group is not initialized.
-    """
-
-    def __init__(self, device: torch.device) -> None:
-        self.rank = 0
-        self.world_size = 1
-        self._device = device
-        if dist.is_available() and dist.is_initialized():
-            self.rank = dist.get_rank()
-            self.world_size = dist.get_world_size()
-        elif int(os.environ.get("WORLD_SIZE") or 1) > 1:
-            raise ConfigError(
-                f"this program has {os.environ['WORLD_SIZE']} ranks (WORLD_SIZE), and they must agree on the step to"
-                " restore: call torch.distributed.init_process_group before lmres.enable"
-            )
-
-    def all_gather(self, value: T) -> list[T]:
-        """Return the values of all ranks."""
-        if self.world_size == 1:
-            return [value]
-        values: list[Any] = [None] * self.world_size
-        device_context = torch.cuda.device(self._device) if self._device.type == "cuda" else contextlib.nullcontext()
-        with device_context:
-            dist.all_gather_object(values, value)
-        return values
-
-    def from_rank0(self, read: Callable[[], T]) -> T:
-        """Call ``read`` on rank 0 and return its result on all ranks."""
-        value = read() if self.rank == 0 else None
-        return self.all_gather(value)[0]  # type: ignore[return-value]
-
-    def raise_if_any(self, problem: str) -> None:
-        """Raise ConfigError on all ranks if any rank passes a non-empty ``problem``."""
-        problems = [f"rank {rank}: {text}" for rank, text in enumerate(self.all_gather(problem)) if text]
-        if problems:
-            raise ConfigError(problems[0])
-
-
-class SharedPartDeduplicator:
-    """Lets replicas write their shared part only once, coordinating through files instead of messages.
-
-    Ranks that started with the same parameters are treated as replicas, and the lowest of them is their *writer*. While
-    it writes, the writer keeps a hidden marker file in the step's folder. The background thread of every other replica
-    waits until the marker is gone. It omits its shared part if the writer's manifest has the same digest, and otherwise
-    writes all parts.
-
-    Args:
-        directory: The checkpoint directory.
-        rank: This process's rank.
-        replica_keys: One key per rank. Ranks with equal keys are replicas.
-    """
-
-    def __init__(self, directory: StoragePath, rank: int, replica_keys: Sequence[Hashable]) -> None:
-        writer_by_rank = shared_part_writers(dict(enumerate(replica_keys)))
-        self._directory = directory
-        self._rank = rank
-        self._writer_rank = writer_by_rank.get(rank)
-        self._is_writer = rank in writer_by_rank.values()
-
-    @contextlib.contextmanager
-    def announce_write(self, key: SnapshotKey, shared_bytes: int) -> Iterator[None]:
-        """On a writer rank, keep the marker file in place during the context, so that the replicas wait."""
-        marker = self._marker_path(key, self._rank)
-        has_marker = False
-        if self._is_writer and shared_bytes >= MIN_DEDUP_BYTES:
-            with contextlib.suppress(DurableError):  # the checkpoint write reports the error
-                write.write_marker(self._directory, RUN_ID, key, marker.name)
-                has_marker = True
-        try:
-            yield
-        finally:
-            if has_marker:
-                open_storage(marker).remove(marker)
-
-    def find_writer(self, checkpoint: SnapshotInfo, timeout_s: float) -> int | None:
-        """Wait for the writer and return its rank if it saved the same shared part, or None if this rank must."""
-        if self._writer_rank is None or checkpoint.shared.length < MIN_DEDUP_BYTES:
-            return None
-        writer_copy = self._wait_for_writer(checkpoint.key, self._writer_rank, timeout_s)
-        if writer_copy is None:
-            return None
-        if writer_copy.shared != checkpoint.shared:
-            self._writer_rank = None  # the ranks differ, as with ZeRO or local SGD, so waiting only adds delay
-        return self._writer_rank
-
-    def _wait_for_writer(self, key: SnapshotKey, writer: int, timeout_s: float) -> SnapshotInfo | None:
-        """Poll until rank ``writer`` has saved ``key``. Return its checkpoint's description, or None if it does not."""
-        start_s = time.monotonic()
-        has_started = False
-        while not hasattr(sys, "last_value"):  # set after an uncaught exception, when the writer may be dead
-            if _exists(self._marker_path(key, writer)):
-                has_started = True
-            else:
-                scan = layout.scan(self._directory, RUN_ID, [writer], key)
-                if scan.copies or scan.unlisted or has_started:
-                    return next(iter(scan.copies), None)
-
-            waited_s = time.monotonic() - start_s
-            limit_s = timeout_s if has_started else WRITER_START_TIMEOUT_S
-            if waited_s > limit_s:
-                break
-            time.sleep(max(waited_s / 8, _MIN_POLL_S))
-        return None
-
-    def _marker_path(self, key: SnapshotKey, rank: int) -> StoragePath:
-        return layout.step_folder(layout.run_folder(self._directory, RUN_ID), key) / f".writing-{rank:06d}"
-
-
-def _exists(path: StoragePath) -> bool:
-    try:
-        if isinstance(path, Path):  # NFS caches negative lookups until the folder is opened
-            for folder in (path.parent.parent, path.parent):
-                os.close(os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC))
-        open_storage(path).look(path)
-    except OSError:
-        return False
-    return True
 
 
 class CheckpointFiles(Destination):
@@ -321,7 +120,6 @@ class CheckpointFiles(Destination):
         self._last_duration_s = math.inf
         self._write_deadline_s = 0.0
         self._last_request_s = -math.inf
-        self._known_checkpoints: Sequence[SnapshotInfo] = ()
         self._deduplicator = SharedPartDeduplicator(directory, ranks.rank, ())
 
         self._check_directory()
@@ -336,7 +134,7 @@ class CheckpointFiles(Destination):
                 if isinstance(folder, Url):
                     token = self._claim_url(folder)
                 else:
-                    token = _run_with_timeout(self._directory, lambda: self._claim_folder(folder))
+                    token = run_with_timeout(self._directory, lambda: self._claim_folder(folder))
             except BlockingIOError:
                 problem = (
                     f"another program is saving checkpoints in {self._directory}: give each program its own directory"
@@ -350,7 +148,7 @@ class CheckpointFiles(Destination):
         if self._owner_token and self.ranks.rank:
             try:
                 if isinstance(folder, Url):
-                    visible_token = _run_with_retries(folder, self._read_owner_token)
+                    visible_token = run_with_retries(folder, self._read_owner_token)
                 else:
                     visible_token = self._read_owner_token()
                 if visible_token != self._owner_token:
@@ -366,7 +164,7 @@ class CheckpointFiles(Destination):
         """
         token = secrets.token_hex(16)
         # List before writing, because a write could create a bucket with a mistyped name.
-        _run_with_retries(folder, lambda: open_storage(folder).list(folder))
+        run_with_retries(folder, lambda: open_storage(folder).list(folder))
         try:
             open_storage(folder).put(folder / LOCK_NAME, token.encode())
         except PermissionError:
@@ -434,135 +232,28 @@ class CheckpointFiles(Destination):
     # -- restoring
 
     def load(self, apply: Callable[[RankCheckpoint], None]) -> int:
-        """Restore the newest checkpoint that all ranks can read. All ranks must call this.
-
-        Checkpoints of later steps are removed, because the program repeats those steps.
-
-        Args:
-            apply: Loads this rank's checkpoint into the program's objects.
-
-        Returns:
-            The restored step, or 0 if there is no complete checkpoint.
-
-        Raises:
-            ConfigError: Files cannot be read, or complete checkpoints exist but none can be restored.
-        """
-        ranks = self.ranks
-        scan = ranks.from_rank0(self._scan)
-        if scan.unlisted:
-            raise ConfigError(f"{scan.unlisted}. It may hold a checkpoint: restart the program once it is readable")
-        if scan.unreadable:
-            raise ConfigError(f"{scan.unreadable}, {_START_OVER_HINT}")
-
-        copies = scan.copies
-        self._known_checkpoints = copies
-        foreign_topology = next((copy.topology for copy in copies if copy.topology != _topology(copy.world_size)), None)
-        if foreign_topology is not None:
-            raise ConfigError(
-                f"{self._directory} holds a checkpoint of {foreign_topology} that lmres.enable did not write"
-                f" (this program has {pluralize(ranks.world_size, 'rank')}): use another directory"
-            )
-
-        self.resume_count = max((copy.origin for copy in copies), default=0)
-        self._lineage = self.resume_count + 1
-        donors = {copy.key: copy for copy in copies if copy.rank == donor_rank(ranks.rank, copy.world_size)}
-        failures: list[Damage] = []
-        restored = None
-        for key in complete_keys(copies):
-            damage = self._restore(donors[key], apply)
-            if damage is None:
-                restored = donors[key]
-                break
-            failures.append(damage)
-        if restored is None and failures:
-            raise ConfigError(f"{describe_damage(failures, 'No older step can be restored')}, {_START_OVER_HINT}")
-        if restored is None and scan.damaged:
-            raise ConfigError(f"No step can be restored: {scan.damaged}, {_START_OVER_HINT}")
-
-        step = 0 if restored is None else restored.step
-        if ranks.rank == 0:
-            for line in describe_skipped_steps([*failures, *scan.damage], step):
-                log_once(line)
-        if restored is not None:
-            self._lineage = restored.lineage
-            if ranks.rank == 0:
-                layout.discard_after(self._directory, RUN_ID, restored)
-            ranks.all_gather(None)  # barrier: no rank may write until the later steps are removed
+        """Restore the newest checkpoint like ``CheckpointReader.load``, and remove the later steps of its lineage."""
+        reader = CheckpointReader(self._directory, self.ranks, self._get_buffers)
+        step = reader.load(apply, with_other_runs=True)
+        self.resume_count = reader.last_origin
+        self._lineage = self.resume_count + 1 if reader.newest_own is None else reader.newest_own.lineage
+        if reader.newest_own is not None:
+            if self.ranks.rank == 0 and reader.newest_own.step == step:
+                layout.discard_after(self._directory, RUN_ID, reader.newest_own)
+            self.ranks.all_gather(None)  # barrier: no rank may write until the later steps are removed
         return step
 
-    def _restore(self, checkpoint: SnapshotInfo, apply: Callable[[RankCheckpoint], None]) -> Damage | None:
-        """Read and apply one checkpoint, in lockstep with the other ranks.
+    def open_record(self) -> OwnCheckpoints:
+        """Return the record of the program's own checkpoints."""
+        path = self._folder / layout.SAVES_NAME
 
-        Returns:
-            None on success, or the damage that any rank found.
+        def write_record(data: bytes) -> None:
+            if isinstance(path, Path):
+                write_atomically(path, data)
+            else:
+                self._executor.submit(open_storage(path).put, path, data)
 
-        Raises:
-            ConfigError: The restore failed although the checkpoint may be intact.
-        """
-        loaded: list[RankCheckpoint] = []
-        stages: list[Callable[[], None]] = [lambda: loaded.append(self._read(checkpoint)), lambda: apply(loaded[0])]
-        for stage in stages:  # no rank changes its model before all have read
-            local_damage = None
-            refusal = ""
-            try:
-                stage()
-            except ReshardRefused as error:
-                refusal = str(error)
-            except LmresError as error:
-                folder = layout.step_folder(self._folder, checkpoint.key)
-                problem = f"(step {checkpoint.step} of rank {checkpoint.rank}) cannot be restored: {error}"
-                local_damage = Damage(file=str(folder), problem=problem, step=checkpoint.step)
-                if isinstance(error, DamagedFile):
-                    local_damage = error.damage
-                # Fall back to an older step only if the files are known to be corrupt.
-                if not isinstance(error, (DurableError, StateError)) or isinstance(error.__cause__, OSError):
-                    if loaded and isinstance(error, CaptureError):
-                        remedy = "Run the program that wrote it"
-                    else:
-                        remedy = "Make it readable, use the lmres version that wrote it"
-                    refusal = f"{local_damage}. No other step is tried. {remedy}, {_START_OVER_HINT}"
-
-            self.ranks.raise_if_any(refusal)
-            damage = next(filter(None, self.ranks.all_gather(local_damage)), None)
-            if damage:
-                return damage
-        return None
-
-    def _scan(self) -> layout.ScanResult:
-        """List the checkpoints in the directory, retrying for up to ``STORAGE_TIMEOUT_S``."""
-        deadline_s = time.monotonic() + STORAGE_TIMEOUT_S
-        scan = layout.ScanResult(unlisted=f"{self._directory} did not respond within {STORAGE_TIMEOUT_S:g} s")
-
-        def scan_until_listed() -> None:
-            nonlocal scan
-            while True:
-                scan = layout.scan(self._directory, RUN_ID)
-                if not scan.unlisted or time.monotonic() >= deadline_s:
-                    return
-                time.sleep(_RETRY_INTERVAL_S)
-
-        with contextlib.suppress(TimeoutError):  # reported through ``scan.unlisted``
-            _run_with_timeout(self._directory, scan_until_listed)
-        return scan
-
-    def _read(self, checkpoint: SnapshotInfo) -> RankCheckpoint:
-        """Read a rank's checkpoint into the buffers, and reshard it if the world size has changed."""
-        parts = self._get_buffers(checkpoint.shared.length, checkpoint.own.length)
-        replicas = (
-            other
-            for other in (checkpoint, *self._known_checkpoints)
-            if other.key == checkpoint.key and other.shared == checkpoint.shared
-        )
-        shared_holder = next(replica for replica in replicas if "shared" in replica.has)
-        layout.read_part(self._directory, RUN_ID, shared_holder, "shared", parts["shared"])
-        layout.read_part(self._directory, RUN_ID, checkpoint, "own", parts["own"])
-
-        loaded = read(parts["own"][: checkpoint.own.length], parts["shared"][: checkpoint.shared.length])
-        if checkpoint.world_size == self.ranks.world_size:
-            return RankCheckpoint(loaded, None)
-        source = CheckpointSource(self._directory, RUN_ID, checkpoint.key, known_snapshots=self._known_checkpoints)
-        resharding = Resharding(source, loaded, self.ranks.rank, self.ranks.world_size)
-        return RankCheckpoint(resharding.loaded, resharding)
+        return OwnCheckpoints(read_record(self._directory) if self.ranks.rank == 0 else b"", write_record)
 
     # -- writing
 
@@ -582,6 +273,12 @@ class CheckpointFiles(Destination):
         self.wait()
         if self.ranks.rank == 0 and self._last_written_step >= 0 and not self._last_error:
             log_once(f"the checkpoint of step {self._last_written_step} is in {self._directory}")
+
+    def mark_ended_later(self) -> None:
+        """Note in the newest checkpoint that the training has ended at a later step, so that no export mistakes it."""
+        self.wait()
+        for key in complete_keys(layout.scan(self._directory, RUN_ID).copies)[:1] if self.ranks.rank == 0 else ():
+            write.write_marker(self._directory, RUN_ID, key, layout.ENDED_LATER)
 
     @property
     def is_writing(self) -> bool:

@@ -1,0 +1,117 @@
+"""The session that ``lmres.enable`` returns in a worker that an agent protects.
+
+The agent takes the snapshots and writes the checkpoints. A job first continues from what the program has saved without
+an agent, if that is a newer state from elsewhere (``own_checkpoints``).
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable, Sequence
+from types import FrameType
+from typing import Any
+
+from lmres.adapters.declared import steps
+from lmres.adapters.declared.loaders import LoaderState
+from lmres.adapters.declared.states import track_loaders
+from lmres.adapters.runtime.agent_link import WorkerSession
+from lmres.adapters.session import Session, step_number
+from lmres.adapters.snapshots.own_checkpoints import OwnCheckpoints
+from lmres.adapters.steps.engine import StepEngine
+from lmres.adapters.steps.listeners import ForwardArguments, StepListener
+from lmres.enabled.collectives import RankCollectives
+from lmres.enabled.reading import RUN_ID, CheckpointReader, read_record
+from lmres.enabled.state import EnabledState
+from lmres.enabled.waits import log_once
+from lmres.errors import ConfigError
+from lmres.gemini.files import layout
+from lmres.gemini.files.storage_path import StoragePath
+from lmres.system.advice import option_names
+
+
+class _SetupEnd(StepListener):
+    def __init__(self, engine: StepEngine, state: EnabledState) -> None:
+        self._engine = engine
+        self._state = state
+
+    def on_forward(self, frame: FrameType, arguments: ForwardArguments, *, is_in_loop: bool) -> None:
+        if is_in_loop and self._state.has_checkpoint:
+            with self._engine.ours:
+                self._state.end_setup()
+
+
+class AttachedSession(Session):
+    """The worker's session, for a program that starts its loop at the resume step.
+
+    Args:
+        worker: Has the attachment.
+        state: The objects that the program has passed to ``lmres.enable``.
+        directory: The directory that it has passed.
+        collectives: Creates the means by which the ranks agree.
+
+    Raises:
+        ConfigError: The directory cannot be read, or its checkpoints cannot be restored.
+    """
+
+    def __init__(
+        self,
+        worker: WorkerSession,
+        state: EnabledState,
+        directory: StoragePath,
+        collectives: Callable[[], RankCollectives],
+    ) -> None:
+        super().__init__(worker)
+        self._attachment: Any = worker.attachment
+        self._state = state
+        self._directory = directory
+        self._attachment.start_at_step()
+        settings = self._attachment.context.settings
+        if settings.resume_step and (settings.must_use_snapshot or not settings.is_new_job):
+            return
+        if settings.is_of_replica:
+            if not (settings.resume_step or settings.run_s) and layout.has_steps(directory, RUN_ID):
+                raise ConfigError(
+                    f"quorum mode cannot continue from {directory}: use restart mode, or another directory"
+                )
+            return
+
+        self._ranks = collectives()
+        if self._ranks.rank == 0 and str(layout.run_folder(directory, settings.run_id)) != settings.run_folder:
+            option = option_names().checkpoints
+            log_once(f"this run saves nothing in {directory}; to continue there without an agent, set {option} to it")
+        reader = CheckpointReader(directory, self._ranks, _allocate)
+        state.load(lambda apply: reader.load(apply, with_other_runs=False, is_wanted=self._is_newer), self._ranks)
+        if state.step:
+            self._attachment.start_at_checkpoint(state.step)
+            self._attachment.engine.listeners.add(_SetupEnd(self._attachment.engine, state))
+
+    def _is_newer(self, step: int) -> bool:
+        context = self._attachment.context
+        snapshot_step = context.settings.resume_step
+        return not snapshot_step or (step > snapshot_step and not context.own_checkpoints.has_saved(step, ()))
+
+    @property
+    def resume_step(self) -> int:
+        self._state.restore_late_helpers()
+        return self._state.step or super().resume_step
+
+    def add_state(self, name: str, obj: object, *, fields: Sequence[str] | None = None) -> None:
+        super().add_state(name, obj, fields=fields)
+        self._state.restore_added(name)
+        if self._state.has_checkpoint and isinstance(state := self._state.added[name], LoaderState):
+            state.continue_once(name, self._attachment.calls.passes(), log_once)
+
+    def restore(self, step: int = 0) -> int:
+        state = self._state
+        if not state.has_checkpoint:
+            return self._restore(step, sys._getframe(1))
+        own_step = steps.agree_on_own_step(step_number("restore", step), has_snapshot=True)
+        record = OwnCheckpoints(self._ranks.from_rank0(lambda: read_record(self._directory)), lambda _: None)
+        track_loaders(state.added, self._attachment.calls.passes, log_once)
+        step = state.choose(own_step, is_own_newer=own_step > state.step and not record.is_of_run(state.step, own_step))
+        state.end_setup()
+        return self._restore(step, sys._getframe(1))
+
+
+def _allocate(shared_bytes: int, own_bytes: int) -> dict[str, memoryview]:
+    return {"shared": memoryview(bytearray(shared_bytes)), "own": memoryview(bytearray(own_bytes))}
