@@ -119,6 +119,11 @@ def _from_format_15(snapshot: _Snapshot) -> None:
     upgrade_notes(snapshot.metadata, snapshot.meta["format"])
 
 
+def _from_format_16(snapshot: _Snapshot) -> None:
+    """The digests of a declared setup's data were computed in another way."""
+    snapshot.metadata.pop("data", None)
+
+
 _STEPS: dict[int, Callable[[_Snapshot], None]] = {
     7: _from_format_7,
     10: _from_format_10,
@@ -127,6 +132,7 @@ _STEPS: dict[int, Callable[[_Snapshot], None]] = {
     13: _from_format_13,
     14: _from_format_14,
     15: _from_format_15,
+    16: _from_format_16,
 }
 """The steps in their order, by the format that they read. ``notes`` has the step from format 15."""
 

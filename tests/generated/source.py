@@ -199,7 +199,12 @@ class _Writer:
         )
 
     def plain_variables(self) -> list[str]:
-        return ["total", "best", *["scale"] * (self.program["feedback"] == "each_epoch"), *["mixture"] * bool(self.library.value)]
+        return [
+            "total",
+            "best",
+            *["scale"] * (self.program["feedback"] == "each_epoch"),
+            *["mixture"] * bool(self.library.value),
+        ]
 
     def end_step(self, condition: str) -> str:
         flush = self.on_rank_0(*(output.flush for output in self.outputs))

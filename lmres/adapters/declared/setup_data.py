@@ -1,4 +1,4 @@
-"""Hash the tensors, arrays and files of the setup, so that a new host with other data is noticed.
+"""Hash the tensors, arrays, lists of integers and files of the setup, so that a new host with other data is noticed.
 
 ``verification.host_data`` decides what a difference means. After the load of a user checkpoint, only datasets count,
 because any other variable may have come from that checkpoint. The same holds for any object with a ``state_dict``.
@@ -11,18 +11,17 @@ from types import FrameType
 from typing import Any
 
 import torch
-import xxhash
 from torch.utils.data import DataLoader, Dataset
 
-from lmres.adapters.capture.tensors import as_bytes, plain_tensor_ops
+from lmres.adapters.capture.tensors import plain_tensor_ops, readonly_view
 from lmres.adapters.declared import variables
 from lmres.adapters.steps.registry import ProgramObjects
+from lmres.adapters.variables.baseline import digest_of_array, digest_of_container, sample_of
 from lmres.adapters.verification import data_files
 from lmres.adapters.verification.data_files import FileSet
 from lmres.adapters.verification.host_data import MAX_OBJECTS, DataReport
 
 MIN_ELEMENTS = 64
-SAMPLED_ELEMENTS = 1 << 16
 MAX_DATASETS = 32
 FILES = "<files>"
 
@@ -50,7 +49,7 @@ def describe_data(frame: FrameType, objects: ProgramObjects, *, has_loaded: bool
             if _is_data(obj):
                 (arrays if _is_array(obj) else datasets).append((inner_path, obj))
 
-    arrays.sort(key=lambda pair: -pair[1].nbytes)
+    arrays.sort(key=lambda pair: -getattr(pair[1], "nbytes", len(pair[1])))
     with plain_tensor_ops():
         described = {path: _describe(array) for path, array in arrays[:MAX_OBJECTS]}
     if files := data_files.find_file_sets(named):
@@ -67,6 +66,8 @@ def _is_data(obj: object) -> bool:
 
 
 def _is_array(obj: Any) -> bool:
+    if type(obj) in (list, tuple):
+        return len(obj) >= MIN_ELEMENTS and set(map(type, sample_of(obj))) <= {int, bool}
     if type(obj) is torch.Tensor:
         is_dense = obj.is_cpu and obj.layout is torch.strided and not (obj.is_nested or obj.is_quantized)
         return bool(is_dense and obj.is_contiguous() and not obj.requires_grad and obj.numel() >= MIN_ELEMENTS)
@@ -75,10 +76,10 @@ def _is_array(obj: Any) -> bool:
 
 
 def _describe(array: Any) -> str:
-    flat = array.reshape(-1)
-    sample = flat[:: len(flat) // SAMPLED_ELEMENTS | 1]
-    data = as_bytes(sample.contiguous()) if isinstance(sample, torch.Tensor) else sample.tobytes()
-    return f"{str(array.dtype).removeprefix('torch.')} {list(array.shape)} with hash {xxhash.xxh3_64_hexdigest(data)}"
+    if type(array) in (list, tuple):
+        return f"a list of {len(array)} with hash {digest_of_container(array):016x}"
+    digest = digest_of_array(readonly_view(array) if isinstance(array, torch.Tensor) else array)
+    return f"{str(array.dtype).removeprefix('torch.')} {list(array.shape)} with hash {digest:016x}"
 
 
 def compare(

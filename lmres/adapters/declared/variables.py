@@ -2,6 +2,7 @@
 
 The walk begins at the program's frames. It enters containers, closures, the program's own modules, classes and objects,
 and any object with a ``state_dict``. It does not enter other objects of libraries, such as loggers and progress bars.
+It reads an object through the same ``views`` as a snapshot's graph, but leaves iterators and the interpreter alone.
 """
 
 import dis
@@ -18,6 +19,8 @@ from typing import Any
 import torch
 
 from lmres.adapters.runtime.call_stack import is_user_file, is_user_module, program_stack
+from lmres.adapters.variables import views
+from lmres.adapters.variables.nodes import SYNTHETIC_PREFIX
 
 MAX_OBJECTS = 20_000
 MAX_ITEMS = 1024
@@ -92,19 +95,19 @@ def _children(obj: Any) -> Iterable[Variable]:
     if issubclass(cls, torch.nn.Module):
         tables = (vars(obj).get(name, {}) for name in ("_parameters", "_buffers", "_modules"))
         return ((f".{name}", value) for table in tables for name, value in table.items())
-    if cls is types.FunctionType:
-        return _closure(obj) if is_user_file(obj.__code__.co_filename) else ()
     if cls is types.MethodType:
         return [(".__self__", obj.__self__)]
-
     if cls is types.ModuleType:
-        is_entered = is_user_module(obj.__name__)
-    elif issubclass(cls, type):
-        is_entered = _is_user_class(obj)
+        attributes: Iterable[Variable] = list(vars(obj).items()) if is_user_module(obj.__name__) else ()
+    elif cls is types.FunctionType or issubclass(cls, type):
+        node = views.to_node(obj)
+        attributes = zip(node.names, node.values, strict=True)
+    elif cls in (types.SimpleNamespace, Namespace) or has_state_dict(obj) or _is_user_class(cls):
+        names, values, *_ = views.attributes_of(obj)
+        attributes = zip(names, values, strict=True)
     else:
-        is_entered = cls in (types.SimpleNamespace, Namespace) or has_state_dict(obj) or _is_user_class(cls)
-    attributes = dict(vars(obj)) if is_entered and cls.__dictoffset__ else {}
-    return ((f".{name}", value) for name, value in attributes.items() if not name.startswith("__"))
+        return ()
+    return ((f".{name}", value) for name, value in attributes if not name.startswith(("__", SYNTHETIC_PREFIX)))
 
 
 def _is_user_class(cls: type) -> bool:
@@ -112,11 +115,3 @@ def _is_user_class(cls: type) -> bool:
     module = str(getattr(cls, "__module__", "builtins"))
     code = getattr(vars(cls).get("__init__"), "__code__", None)
     return is_user_module(module) or (module not in sys.modules and code is not None and is_user_file(code.co_filename))
-
-
-def _closure(function: types.FunctionType) -> Iterator[Variable]:
-    for name, cell in zip(function.__code__.co_freevars, function.__closure__ or (), strict=True):
-        try:
-            yield f".{name}", cell.cell_contents
-        except ValueError:  # the variable is unbound
-            continue

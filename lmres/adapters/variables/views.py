@@ -307,7 +307,7 @@ def has_plain_layout(value: object) -> bool:
     return _layout(cls).is_plain
 
 
-def attributes_of(value: object) -> tuple[object, ...]:
+def attributes_of(value: object) -> tuple[Any, ...]:
     """Return the attributes and items of an object with a plain layout."""
     cls: Any = type(value)
     _, base, slots = _layout(cls)

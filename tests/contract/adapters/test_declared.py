@@ -69,7 +69,17 @@ def resumes_exactly(trial: Trial, *steps: int, **given) -> None:
 
 @pytest.mark.parametrize(
     "data",
-    ["torch", "torch+workers", "torch+noise", "torch+persistent", "shuffled", "own_shuffled", "stream", "global", "generator"],
+    [
+        "torch",
+        "torch+workers",
+        "torch+noise",
+        "torch+persistent",
+        "shuffled",
+        "own_shuffled",
+        "stream",
+        "global",
+        "generator",
+    ],
 )
 def test_a_resume_continues_with_the_right_batch_and_random_numbers(trainer, data):
     """Step 10 ends an epoch."""
@@ -77,7 +87,16 @@ def test_a_resume_continues_with_the_right_batch_and_random_numbers(trainer, dat
 
 
 @pytest.mark.parametrize(
-    "data", ["torchdata", "torchdata+workers", "torchdata+noise", "torchdata+persistent", "torchdata_plain", "torchdata_shuffled", "torchdata_own_shuffled"]
+    "data",
+    [
+        "torchdata",
+        "torchdata+workers",
+        "torchdata+noise",
+        "torchdata+persistent",
+        "torchdata_plain",
+        "torchdata_shuffled",
+        "torchdata_own_shuffled",
+    ],
 )
 def test_a_torchdata_loader_continues_too(torchdata_trainer, data):
     resumes_exactly(torchdata_trainer(data, "24"), 7, 10, **DECLARED)
@@ -104,8 +123,9 @@ def test_an_unregistered_loader_is_noticed_by_its_batch(trainer):
 
 
 @pytest.mark.parametrize("labels", ["1", "0"])
-def test_a_new_host_with_other_data_is_rejected_although_its_first_batch_is_the_same(trainer, labels):
-    trial = trainer("stream")
+@pytest.mark.parametrize("kind", ["tensor", "listed"])
+def test_a_new_host_with_other_data_is_rejected_although_its_first_batch_is_the_same(trainer, kind, labels):
+    trial = trainer("stream", kind)
     trial.recorded(7, env={"LMRES_NODE_ID": "first"}, **DECLARED)
     life = trial.resumed(7, env={"LMRES_NODE_ID": "spare", "LABELS": labels}, **DECLARED)
     if labels == "1":
@@ -337,6 +357,20 @@ def test_a_snapshot_of_release_0_10_continues(torchdata_nursery, tmp_path, step,
     life = succeeded(trial.live("resume", "resumed", step=step, images=trial.images, resume=resume))
     clean = trial.clean()
     assert lines(life, "step") == lines(clean, "step")[step:] and life.last_words == clean.last_words
+
+
+@both_modes
+@pytest.mark.parametrize("loader", ["shuffled", "generator", "sampler"])
+def test_a_snapshot_of_release_0_11_continues_exactly(nursery, tmp_path, loader, resume):
+    with tarfile.open(Path(__file__).parents[2] / "stored" / "declared" / "format-16.tar.xz") as archive:
+        archive.extractall(tmp_path, filter="data")
+    program = Path(__file__).parents[2] / "stored" / "programs" / "declared_loaders.py"
+    trial = Trial(nursery, tmp_path / loader, str(program), loader, env={"KIT_SESSION": "1"})
+    clean = trial.clean()
+    for step in (7, 10):
+        life = succeeded(trial.live("resume", f"resumed{step}", step=step, images=trial.images, resume=resume))
+        assert lines(life, "step") == lines(clean, "step")[step:] and life.last_words == clean.last_words
+        assert life.level == ("exact", "")
 
 
 # -- without an agent --------------------------------------------------------------------------------------------------

@@ -14,6 +14,7 @@ lags            pass the step's index to ``end_step``
 strides         count each step twice
 swaps, loads    after the loop, swap the average in and out; or load it for good
 halves          after the loop, halve the weights in place; ``requests`` a snapshot before
+listed          keep the labels in a list
 enable          call ``lmres.enable`` first
 no_NAME         omit a call, or do not register an object
 """
@@ -134,7 +135,8 @@ def main():
     scheduler = torch.optim.lr_scheduler.StepLR(optimizer, 3, 0.9)
     average = [weight.detach().clone() for weight in net.parameters()]
     progress = SimpleNamespace(epoch=0, tokens=0)
-    labels = torch.arange(100) * int(os.environ.get("LABELS", "1"))  # noqa: F841
+    labels = torch.arange(100) * int(os.environ.get("LABELS", "1"))
+    labels = labels.tolist() if "listed" in sys.argv else labels
     best = {"score": float("inf")}
     batches, data, sampler = data_source()
     timer, logger, history, busy_s = Timer(), logging.getLogger("train"), [], 0.0

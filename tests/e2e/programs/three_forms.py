@@ -1,7 +1,7 @@
-"""One trainer in each form: ``three_forms.py FORM DATA [STEPS]``. It has a scheduler and a scaler, and registers neither.
+"""One trainer in each form: ``three_forms.py FORM DATA [STEPS]``. It does not register its scheduler and its scaler.
 
-FORM is ``unchanged``, ``calls``, ``enable`` or ``enable+calls``. With ``SAVES``, it saves a checkpoint after those steps,
-which lacks the data and the random generators. It dies once before ending each step in ``KILLS``.
+FORM is ``unchanged``, ``calls``, ``enable`` or ``enable+calls``. After the steps in ``SAVES``, it saves a checkpoint
+without the data and the random generators. It dies once before ending each step in ``KILLS``.
 """
 
 import os

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from lmres.enabled import reading, files, waits
+from lmres.enabled import reading, waits
 from lmres.errors import CaptureError, ConfigError
 from lmres.gemini.files import layout
 from tests.contract.gemini.files_kit import clone, rewrite, tree
