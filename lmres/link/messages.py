@@ -341,6 +341,13 @@ class StateRestored(LinkMessage, frozen=True):
     duration_ms: Number
 
 
+class PassRestored(LinkMessage, frozen=True):
+    """The restored position in the longest running pass of a data loader: so many of its batches are delivered."""
+
+    length: Count = 0
+    batch: Count = 0
+
+
 class LevelReached(LinkMessage, frozen=True):
     """Reports the resume level, once the worker has completed a new step.
 

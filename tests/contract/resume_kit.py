@@ -431,6 +431,7 @@ def _attach(job: dict[str, Any], rank: int) -> Any:
         report_seeking=lambda: None,
         report_snapshot=note("captured"),
         report_restored=note("restored"),
+        report_restored_passes=list,
         report_resume_level=note("returned"),
         report_verified=note("proved"),
         report_updated_settings=lambda settings: note("updated")(

@@ -21,7 +21,7 @@ from lmres.adapters.capture.tensors import as_bytes
 from lmres.adapters.interpose import patches, table
 from lmres.adapters.loaders import samplers, streams
 from lmres.adapters.loaders.mover import OTHER_SAMPLES, LoaderRestorer
-from lmres.adapters.loaders.passes import LoaderPosition, LoaderTracker, get_loader_pass
+from lmres.adapters.loaders.passes import LoaderPass, LoaderPosition, LoaderTracker, get_loader_pass
 
 _NOTES = "lmres"
 """The key for what a loader's own state lacks. Torchdata ignores it. Without it, these values are unknown."""
@@ -68,7 +68,7 @@ class LoaderState:
         self.old_world_size = 0
         self._is_stateful = streams.is_stateful(loader)
         self._name = ""
-        self._is_tracked_once = False
+        self._is_observed = False
         self._passes: LoaderTracker | None = None
         self._on_difference: Callable[[str], None] = lambda _: None
         self._pending: State | None = None
@@ -85,16 +85,16 @@ class LoaderState:
         self._passes = passes
         self._on_difference = on_difference
         _tracked[id(self.source)] = self
-        self._is_tracked_once = False
+        self._is_observed = False
         owner = next(cls for cls in type(self.source).__mro__ if cls.__module__.startswith(("torch.", "torchdata.")))
         if owner not in _patched_classes:
             _patched_classes.add(owner)
             patches.wrap(table.REGISTERED_LOADERS, owner, "__iter__", _wrap_iter)
 
-    def continue_once(self, name: str, passes: LoaderTracker, on_difference: Callable[[str], None]) -> None:
-        """Continue the loaded pass at the next ``iter``. After that, the program's variables have the position."""
+    def observe(self, name: str, passes: LoaderTracker, on_difference: Callable[[str], None]) -> None:
+        """Like ``track``, but let the program have the loader's own iterators, which its variables then hold."""
         self.track(name, passes, on_difference)
-        self._is_tracked_once = True
+        self._is_observed = True
 
     @property
     def _sampler(self) -> Any:
@@ -154,8 +154,16 @@ class LoaderState:
             state = loader.next_iter_state if iterator is None else without_stale_position(iterator.state_dict())
         return {**(state or {}), **({"_iterator_finished": True} if state and is_over else {}), _NOTES: notes}
 
+    def running_pass(self) -> LoaderPass | None:
+        running = self._find_running()
+        return None if running is None else get_loader_pass(running._iterator)
+
     def _find_running(self) -> _HeldPass | None:
         """Return the pass that feeds the training: the same as before, unless only others have advanced."""
+        if self._is_observed:
+            passes = ((each, get_loader_pass(each)) for each in self._passes or () if not _is_over(each))
+            own = (each for each, loader_pass in passes if loader_pass and loader_pass.loader() is self.source)
+            return next((_HeldPass(each, self._used.setdefault) for each in own), None)
         current = self._current()
         used = [each for each in list(self._used) if not _is_over(each._iterator)]
         self._used.clear()
@@ -180,6 +188,11 @@ class LoaderState:
             self.source.next_iter_state = None
             self.source.load_state_dict(self._own_state(state) or {})
 
+    def loaded_position(self) -> tuple[int, int]:
+        """Return the length of the loaded pass and its number of delivered batches, or zeros if none was running."""
+        batches = _batches(self._pending or {})
+        return (0, 0) if batches is None else (self._length or 0, batches)
+
     def _own_state(self, state: State) -> State | None:
         """Return the part of a state that torchdata has made, if any."""
         return {key: value for key, value in state.items() if key != _NOTES and self._is_stateful} or None
@@ -203,9 +216,7 @@ class LoaderState:
             if state is not None:
                 self._repeat_last_pass(state)
             iterator = create()
-        if self._is_tracked_once:
-            del _tracked[id(self.source)]
-            self._passes = None
+        if self._is_observed:
             return iterator
         held = _HeldPass(iterator, self._used.setdefault)
         self._used[held] = None

@@ -11,6 +11,7 @@ from lmres.adapters.attachment import Attachment
 from lmres.adapters.capture import rng, rng_seeds
 from lmres.adapters.declared import setup_data, steps
 from lmres.adapters.declared.audit import describe_unregistered
+from lmres.adapters.declared.loaders import LoaderState
 from lmres.adapters.declared.metadata import DeclaredReader
 from lmres.adapters.declared.states import named_generators, prepare_resize
 from lmres.adapters.runtime import device_waits
@@ -170,6 +171,8 @@ class DeclaredResumer(ResumeListener):
         self._reporter.report_restored(
             self._step, restored.source, restored.bytes, (time.perf_counter() - start_s) * 1000
         )
+        loaders = (each for each in attachment.contents.added_states.values() if isinstance(each, LoaderState))
+        self._reporter.report_restored_passes(each.loaded_position() for each in loaders)
         self._findings.deviation_advice = _ADD_STATE_ADVICE
         attachment.verifier.on_restored(self._step, attachment.contents.fingerprint(with_buffers=True), ("declared",))
         if self._resharding is None:

@@ -432,6 +432,7 @@ class LoaderTracker:
     """Patches torch's DataLoader iterators to track their passes. Iterating over it yields the live iterators."""
 
     def __init__(self, engine: Memory, fetch_as_of: FetchAsOf | None = None) -> None:
+        self.before_fetch: Callable[[LoaderPass], None] | None = None
         self._fetch_as_of = fetch_as_of
         self._is_tracked: Callable[[DataLoader], bool] = lambda loader: engine.is_protected
         self._next_restore: tuple[PendingLoaderRestore, int] | None = None
@@ -450,6 +451,10 @@ class LoaderTracker:
 
     def __iter__(self) -> Iterator[LoaderIterator]:
         return iter(list(self._iterators.values()))
+
+    def running(self) -> list[tuple[int, int]]:
+        """Return the length and the number of delivered batches of each pass that has not ended."""
+        return [(each.length, each.delivered) for each in filter(None, map(get_loader_pass, self)) if not each.is_over]
 
     def track_only(self, is_tracked: Callable[[DataLoader], bool]) -> None:
         """Select the loaders whose further passes are tracked."""
@@ -592,6 +597,9 @@ class LoaderTracker:
             if loader_pass is None:
                 return original(iterator)
             loader_pass.is_in_thread = get_ident() != training_thread.ident
+            if self.before_fetch is not None and not loader_pass.is_in_thread:
+                with engine.ours:
+                    self.before_fetch(loader_pass)
             load, loader_pass.pending.load = loader_pass.pending.load, None
             try:
                 with engine.ours:

@@ -2,6 +2,7 @@
 
 import os
 import time
+from collections.abc import Iterable
 
 from lmres.adapters.runtime import nccl_errors
 from lmres.adapters.runtime.agent_link import WorkerSession
@@ -52,6 +53,10 @@ class Reporter:
             duration_ms: How long the restore took.
         """
         self._session.send(messages.StateRestored(step, source, size, round(duration_ms, 3)))
+
+    def report_restored_passes(self, passes: Iterable[tuple[int, int]]) -> None:
+        """Report the length and the number of delivered batches of each running pass of a data loader."""
+        self._session.send(messages.PassRestored(*max(passes, default=(0, 0))))
 
     def report_resume_level(self, level: str, step: int, reason: str, verified: str) -> None:
         """Report how faithful the resume was.

@@ -669,6 +669,7 @@ class Resumer(ResumeListener):
                 attempt.contents.restore_transactions(frame)
         duration_ms = (time.perf_counter() - start_s) * 1000
         self._reporter.report_restored(self._step, restored.source, restored.bytes, duration_ms)
+        self._reporter.report_restored_passes(attempt.contents.passes.running())
 
         writer = state.restore_point.writer
         sample = attempt.contents.fingerprint(with_buffers=True)

@@ -130,6 +130,7 @@ class ReportedState:
     """Whether the process has finished its setup and started seeking to the restore point."""
     is_restored: bool = False
     """Whether the process has restored a snapshot."""
+    restored_pass: messages.PassRestored = field(default_factory=messages.PassRestored)
     restore_bytes: int = 0
     """The size of the training state that the process has loaded for a restore."""
     unwatched_reason: str | None = None
@@ -180,6 +181,8 @@ class ReportedState:
                 self.loading_path = ""
             case messages.StateRestored():
                 self.is_restored = True
+            case messages.PassRestored():
+                self.restored_pass = message
             case messages.StateLoaded():
                 self.restore_bytes = message.bytes
             case messages.WatchStatus():

@@ -112,6 +112,8 @@ class WorkerObservation:
         source: Where ``groups`` come from. The worker has ``counted`` each operation, or has read torch's flight
             ``recorder``, which numbers them differently. If it could not read the recorder, they are ``stale`` and
             empty.
+        restored_batch: The number of batches that the worker's loader had delivered in the snapshot that it restored.
+        pass_length: The number of batches in that pass, or 0 if this is unknown.
     """
 
     rank: int
@@ -130,6 +132,8 @@ class WorkerObservation:
     device: DeviceObservation | None = None
     activity: str = ""
     source: str = "counted"
+    restored_batch: int = 0
+    pass_length: int = 0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -409,6 +409,8 @@ class WatchedWorker:
             device=device,
             activity="" if self.activity is None else self.activity.value,
             source=view.groups_source if view is not None else "counted",
+            restored_batch=self.worker.reported.restored_pass.batch,
+            pass_length=self.worker.reported.restored_pass.length,
         )
 
     def await_groups(self, since_ns: int, deadline_s: float) -> None:

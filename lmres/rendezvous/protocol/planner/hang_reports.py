@@ -11,12 +11,14 @@ Agents have ``HANG_REPORT_TIMEOUT_MS`` to report. After that, the diagnosis trea
 """
 
 import signal
+from dataclasses import replace
 
 from lmres.rendezvous.protocol.plan import Cause, Plan
 from lmres.rendezvous.protocol.planner.blame import ObservedFault
 from lmres.rendezvous.protocol.records import Done, Evidence
 from lmres.rendezvous.protocol.view import StoreView
 from lmres.scout.evidence import was_closed_by_peer
+from lmres.scout.hangs.batches import describe_different_batches
 from lmres.scout.hangs.localize import MIN_STALL_MS, HangDiagnosis, localize, localize_timeout
 from lmres.scout.hangs.report import HangReport
 
@@ -58,9 +60,10 @@ def nodes_without_report(view: StoreView, newest: Plan) -> tuple[str, ...]:
 def diagnose(view: StoreView, newest: Plan) -> HangDiagnosis:
     """Find the ranks that are suspected of causing a hang, from the reports received so far."""
     reports = current_reports(view, newest)
-    return localize(
+    diagnosis = localize(
         reports.values(), unreported=_unreported_ranks(view, newest, reports), is_replica=view.group is not None
     )
+    return replace(diagnosis, detail=diagnosis.detail + describe_different_batches(reports.values()))
 
 
 def diagnose_timeout(view: StoreView, newest: Plan) -> HangDiagnosis | None:
@@ -76,7 +79,8 @@ def diagnose_timeout(view: StoreView, newest: Plan) -> HangDiagnosis | None:
     reports = current_reports(view, newest)
     if _unreported_ranks(view, newest, reports):
         return None
-    return localize_timeout(reports.values(), {rank for rank in ranks if rank is not None})
+    diagnosis = localize_timeout(reports.values(), {rank for rank in ranks if rank is not None})
+    return diagnosis and replace(diagnosis, detail=diagnosis.detail + describe_different_batches(reports.values()))
 
 
 def is_caused_by_peer(view: StoreView, newest: Plan) -> bool:
