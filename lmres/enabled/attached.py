@@ -12,8 +12,9 @@ from types import FrameType
 from typing import Any
 
 from lmres.adapters.declared import steps
+from lmres.adapters.declared.loader_marks import LoaderMark
 from lmres.adapters.declared.loaders import LoaderState
-from lmres.adapters.declared.states import track_loaders
+from lmres.adapters.declared.states import track_loaders, with_position
 from lmres.adapters.runtime.agent_link import WorkerSession
 from lmres.adapters.session import Session, step_number
 from lmres.adapters.snapshots.own_checkpoints import OwnCheckpoints
@@ -29,7 +30,9 @@ from lmres.gemini.files.storage_path import StoragePath
 from lmres.system.advice import option_names
 
 
-class _SetupEnd(StepListener):
+class _Steps(StepListener):
+    """Ends the setup, and marks the loaders of a program without the two calls."""
+
     def __init__(self, engine: StepEngine, state: EnabledState) -> None:
         self._engine = engine
         self._state = state
@@ -38,6 +41,11 @@ class _SetupEnd(StepListener):
         if is_in_loop and self._state.has_checkpoint:
             with self._engine.ours:
                 self._state.end_setup()
+
+    def on_step(self, step: int) -> None:
+        for state in self._state.added.values():
+            if isinstance(state, LoaderMark):
+                state.set()
 
 
 class AttachedSession(Session):
@@ -65,6 +73,7 @@ class AttachedSession(Session):
         self._state = state
         self._directory = directory
         self._attachment.start_at_step()
+        self._attachment.engine.listeners.add(_Steps(self._attachment.engine, state))
         settings = self._attachment.context.settings
         if settings.resume_step and (settings.must_use_snapshot or not settings.is_new_job):
             return
@@ -83,7 +92,6 @@ class AttachedSession(Session):
         state.load(lambda apply: reader.load(apply, with_other_runs=False, is_wanted=self._is_newer), self._ranks)
         if state.step:
             self._attachment.start_at_checkpoint(state.step)
-            self._attachment.engine.listeners.add(_SetupEnd(self._attachment.engine, state))
 
     def _is_newer(self, step: int) -> bool:
         context = self._attachment.context
@@ -97,12 +105,17 @@ class AttachedSession(Session):
 
     def add_state(self, name: str, obj: object, *, fields: Sequence[str] | None = None) -> None:
         super().add_state(name, obj, fields=fields)
+        states = self._state.added
+        if not self._attachment.context.settings.is_of_replica:
+            states[name] = with_position(states[name])
         self._state.restore_added(name)
-        if self._state.has_checkpoint and isinstance(state := self._state.added[name], LoaderState):
-            state.continue_once(name, self._attachment.calls.passes(), log_once)
+        if isinstance(state := states[name], LoaderState) and not self._attachment.context.settings.is_of_replica:
+            state.observe(name, self._attachment.calls.passes(), log_once)
+            states[name] = LoaderMark(state)
 
     def restore(self, step: int = 0) -> int:
         state = self._state
+        state.added.update({name: mark.loader for name, mark in state.added.items() if isinstance(mark, LoaderMark)})
         if not state.has_checkpoint:
             return self._restore(step, sys._getframe(1))
         own_step = steps.agree_on_own_step(step_number("restore", step), has_snapshot=True)

@@ -29,7 +29,7 @@ from lmres.gemini.protocol.inventory import (
 from lmres.gemini.reading import CheckpointSource
 from lmres.system.formatting import join_truncated
 
-RUN_ID = "enable"
+RUN_ID = layout.ENABLE_RUN_ID
 _START_OVER_HINT = "or use another directory to start from scratch"
 
 

@@ -10,6 +10,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from pathlib import Path
 
+from lmres.gemini.files import layout
 from lmres.policy.load import load_policy
 from lmres.policy.paths import resolve_directory
 from lmres.prefix.command import LaunchCommand
@@ -245,7 +246,8 @@ def _unused_checkpoints_advice(rendezvous: RendezvousChoice) -> str:
             f" 'mode: {modes[0]}' in the policy; to train from the beginning, pass another --id"
         )
     with contextlib.suppress(OSError):  # the agent reports a directory that cannot be used
-        if any(Path(folder).glob("*/step-*-g*")):
+        steps = Path(folder).glob("*/step-*-g*")
+        if any(path.parent != layout.run_folder(Path(folder), layout.ENABLE_RUN_ID) for path in steps):
             return (
                 "It begins at step 0. To continue an earlier run instead, pass its --id (see 'lmres checkpoints list')"
             )

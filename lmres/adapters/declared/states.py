@@ -13,6 +13,7 @@ from torch.utils.data import DataLoader, IterableDataset
 
 from lmres.adapters.capture import rng, values
 from lmres.adapters.capture.reshard import Resharding
+from lmres.adapters.declared.loader_marks import LoaderMark
 from lmres.adapters.declared.loaders import LoaderState, is_registered
 from lmres.adapters.loaders import streams
 from lmres.adapters.loaders.passes import LoaderTracker
@@ -141,7 +142,7 @@ def source_of(state: object) -> Any:
     """Return the object that the program has registered."""
     if isinstance(state, rng.GeneratorState):
         return state.generator
-    return state.source if isinstance(state, (PlainState, LoaderState)) else state
+    return state.source if isinstance(state, (PlainState, LoaderState, LoaderMark)) else state
 
 
 def named_generators(states: Mapping[str, object]) -> dict[str, object]:
@@ -149,13 +150,17 @@ def named_generators(states: Mapping[str, object]) -> dict[str, object]:
     return {f"added {name}": each.generator for name, each in states.items() if isinstance(each, rng.GeneratorState)}
 
 
+def with_position(state: Any) -> Any:
+    """Return a ``LoaderState`` for a loader that was registered with its own ``state_dict``, and else the object."""
+    return LoaderState(state) if isinstance(state, DataLoader) and streams.is_stateful(state) else state
+
+
 def track_loaders(
     states: dict[str, Any], passes: Callable[[], LoaderTracker], on_difference: Callable[[str], None]
 ) -> None:
     """Begin to follow the registered data loaders. ``on_difference`` is told if one continues at a wrong position."""
     for name, state in states.items():
-        if isinstance(state, DataLoader) and streams.is_stateful(state):
-            states[name] = LoaderState(state)
+        states[name] = with_position(state)
         if isinstance(states[name], LoaderState):
             states[name].track(name, passes(), on_difference)
             passes().track_only(is_registered)

@@ -6,11 +6,14 @@ its loop (``iterations``).
 """
 
 from collections.abc import Callable
+from dataclasses import replace
 from types import FrameType
 
 import torch
 
 from lmres.adapters.capture.fingerprint import pick_evenly
+from lmres.adapters.declared.loader_marks import LoaderMark
+from lmres.adapters.declared.loaders import LoaderState
 from lmres.autoresume.enabled.iterations import IterationTracker, Place
 from lmres.autoresume.interpose.tracing import TraceHandler, Tracing
 from lmres.enabled.saver import Saver
@@ -72,6 +75,7 @@ class LoopFollower:
         self._tracker = IterationTracker(self)
         self._has_iteration_ended = False
         self._parameters = pick_evenly([each for model in saver.state.tracked.roots for each in model.parameters()])
+        self._loaders: dict[str, LoaderMark] = {}
         self._after_step: object = None
         self._is_tail_idle: bool | None = None
         """Whether no iteration has changed a parameter or a learning rate after its step. None before the first."""
@@ -98,6 +102,9 @@ class LoopFollower:
         saver = self._saver
         saver.on_step()
         self._after_step = self._signature()
+        for name, state in saver.state.added.items():
+            if isinstance(state, LoaderState):
+                self._loaders.setdefault(name, LoaderMark(state)).set()
         self._tracker.on_step()
         if saver.is_capture_due():
             self._has_iteration_ended = False
@@ -137,7 +144,10 @@ class LoopFollower:
         state = saver.state.whole
         has_only_weights = not (state.states or state.schedulers or state.scalers)
         saver.driver.finish(block=True)
-        if place is Place.TAIL:
+        unfinished = {name: loader for name, loader in self._loaders.items() if loader.is_unfinished}
+        if unfinished and not is_interrupted and place in (Place.TAIL, Place.HEADER):
+            saver.save_now(replace(state, states={**state.states, **unfinished}))
+        elif place is Place.TAIL:
             if not is_interrupted or self._tracker.has_completed_body:
                 saver.save_now()
             elif has_only_weights and self._is_tail_idle and self._signature() == self._after_step:

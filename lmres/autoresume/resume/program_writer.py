@@ -24,6 +24,7 @@ from torch.optim import Optimizer
 
 from lmres.adapters.capture.nested import MISSING, nested_items
 from lmres.adapters.capture.reshard import Resharding
+from lmres.adapters.declared.states import source_of
 from lmres.adapters.loaders import streams
 from lmres.adapters.loaders.mover import OTHER_SAMPLES, READ_BY_OTHER_THREAD, LoaderRestorer
 from lmres.adapters.schema.findings import Finding
@@ -674,7 +675,10 @@ class ProgramWriter(VariableWriter):
         matches = compare.match_nodes(graph, walk.graph)
         if not move_iterators:
             iterator_nodes = (index for index, node in enumerate(graph) if node.kind in _ITERATOR_KINDS)
-            rules.skipped_nodes = {*rules.skipped_nodes, *iterator_nodes}
+            registered = {id(source_of(state)) for state in self._contents.added_states.values()}
+            loaders = [[index] for index, live in matches.items() if id(walk.objects[live]) in registered]
+            moved = {index for index, node in enumerate(graph) if node.kind is Kind.PASS and node.values[0] in loaders}
+            rules.skipped_nodes = {*rules.skipped_nodes, *(set(iterator_nodes) - moved)}
         elif refetched := self.mover.refetched_tensors():
             self.skip_nodes([index for index, live in matches.items() if id(walk.objects[live]) in refetched])
         if self._donor_rules is not None:

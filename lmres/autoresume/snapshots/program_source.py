@@ -3,9 +3,9 @@
 from collections.abc import Callable, Mapping, Sequence
 from types import FrameType
 
-from lmres.adapters.capture import rng
 from lmres.adapters.capture.async_reads import DeviceAssumption
 from lmres.adapters.capture.state import CollectedState, TrainingState
+from lmres.adapters.declared.loader_marks import HeaderFetches
 from lmres.adapters.schema.findings import Finding
 from lmres.adapters.snapshots.destination import Assumption
 from lmres.adapters.snapshots.source import SnapshotSource
@@ -53,10 +53,17 @@ class ProgramSource(SnapshotSource):
         self._handlers = handlers
 
     def prepare_capture(self) -> None:
-        self._engine.stop_at_head(self._keep_head_rng if self._engine.captures_at_forward else None)
+        if not self._engine.captures_at_forward:
+            self._engine.stop_at_head(None)
+            return
+        fetches = HeaderFetches(self._contents.added_states.values())
 
-    def _keep_head_rng(self, frame: FrameType) -> None:
-        self._contents.head_rng = self._engine.steps, rng.pack(rng.get_rng())
+        def on_head(frame: FrameType) -> None:
+            self._contents.passes.before_fetch = None
+            self._contents.head_rng = self._engine.steps, fetches.finish()
+
+        self._contents.passes.before_fetch = fetches.before_fetch
+        self._engine.stop_at_head(on_head)
 
     def on_boundary(self, step: int, capture_point: CapturePoint | None) -> None:
         if capture_point is None:

@@ -77,6 +77,8 @@ from lmres.migrations.manifests import UNUSED_EXTENSIONS, upgrade_manifest
 
 JOB_LOCK_NAME = ".job"
 JOURNAL_PREFIX = ".outputs-"
+ENABLE_RUN_ID = "enable"
+"""The run under which ``lmres.enable`` writes its checkpoints."""
 SAVES_NAME = ".saved-by-program"
 HISTORY_NAME = ".history"
 

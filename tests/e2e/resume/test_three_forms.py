@@ -70,7 +70,7 @@ def test_a_loader_continues_with_the_right_batches(shell, clean, form, data):
 
 @pytest.mark.parametrize("form", FORMS[:3])
 def test_the_snapshot_beats_a_checkpoint_that_the_run_has_saved_a_moment_later(shell, clean, form):
-    train(shell, form, "plain", SAVES="15 30", KILLS="15 31")
+    train(shell, form, "plain", SAVES="15 30", KILLS="15 30")
     assert results(shell) == [clean()]
 
 
@@ -79,7 +79,7 @@ def test_a_checkpoint_of_abandoned_steps_never_wins(shell, clean, form):
     policy = "checkpoint: {interval_steps: 1, durable: {interval_steps: 4, keep: 99}}"
     job = shell.start(under_agent(shell, f"{form} plain 80", policy=policy), SAVES="20 30", PACE_S="0.25")
     shell.wait_for("STEP 32\n")
-    kept = [each["step"] for each in shell.ask("checkpoints list state")["runs"][0]["steps"]]
+    kept = [each["step"] for each in shell.ask("checkpoints list state")["steps"]]
     target = min(kept)
     assert target < 12
     assert shell.ask(f"rollback {target}")["rolled_back"]
@@ -109,6 +109,38 @@ def test_a_program_with_enable_moves_under_an_agent_and_back(shell, clean, form)
     assert shell.run(f"python {PROGRAM} {form} plain 40") == [0]
     assert steps(shell)[14:16] == [15, 16] and steps(shell)[-13:] == [*range(28, 41)]
     assert results(shell) == [clean(steps=15), clean(steps=28), clean()]
+    assert "It begins at step 0" not in shell.log
+
+
+@pytest.mark.parametrize(
+    ("form", "data", "step"),
+    [
+        ("enable+calls", "workers", 17),
+        *(("enable", data, step) for data in ("workers", "zip", "peek") for step in (12, 17)),
+    ],
+)
+def test_enable_continues_a_run_that_has_failed(shell, clean, form, data, step):
+    line = under_agent(shell, f"{form} {data}").replace("--max-restarts=9", "--max-restarts=1")
+    assert shell.run(line, KILLS=f"5 {step + 1}") != [0]
+    assert shell.run(f"python {PROGRAM} {form} {data}") == [0]
+    assert "restored the checkpoint" in shell.log and results(shell) == [clean(data)]
+
+
+@pytest.mark.parametrize("data", ["zip", "workers"])
+def test_an_agent_continues_the_registered_loader_of_a_program_with_enable(shell, clean, data):
+    assert shell.run(under_agent(shell, f"enable {data}"), KILLS="19 25") == [0]
+    assert results(shell) == [clean(data)]
+
+
+@pytest.mark.parametrize("form", FORMS[:2])
+def test_the_last_message_says_that_the_ranks_are_at_different_batches(shell, form):
+    (shell.folder / "policy.yaml").write_text(
+        "schema_version: 1\ncheckpoint.interval_steps: 1\ndetection.hang_timeout_s: 5"
+    )
+    torchrun = f"torchrun --max-restarts=9 --nproc-per-node=2 {PROGRAMS / 'skips_a_batch.py'} {form}"
+    assert shell.run(f"lmres run --policy policy.yaml -- {torchrun}") == [76]
+    last = re.findall(r"first cause: .*", shell.log)[-1]
+    assert "the ranks are at different batches" in last and "lmres rollback" in last
 
 
 @pytest.mark.parametrize("form", FORMS)
