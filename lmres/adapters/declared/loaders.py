@@ -253,7 +253,7 @@ class LoaderState:
         notes = state.get(_NOTES, {})
         if "position" in notes:
             position = LoaderPosition(*notes["position"])
-        else:  # it was converted, or is older than format 17
+        else:  # it was resized or migrated
             self._set_generators(state.get("generators", ()))
             start_rng = as_bytes(state["rng"]) if "rng" in state else rng.pack(rng.get_rng())
             sizes = self._length or 0, self.source.batch_size or 0

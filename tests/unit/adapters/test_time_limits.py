@@ -1,5 +1,6 @@
 """Interrupt internal code that hangs, but never the program's own code."""
 
+import signal
 import threading
 import time
 
@@ -17,7 +18,8 @@ def _quick(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.fixture(scope="module")
 def limit() -> InternalTimeLimit:
-    """One object serves all tests, because only the first one can use the signal."""
+    """One object serves all tests, because only the first one can use the signal. Another test may have taken it."""
+    signal.signal(limits.TICK_SIGNAL, signal.SIG_DFL)
     return InternalTimeLimit(0.1)
 
 

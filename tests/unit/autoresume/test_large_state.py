@@ -10,7 +10,7 @@ import pytest
 import torch
 
 from lmres.adapters.variables import full_checks, walk
-from tests.unit.adapters.variables_kit import Program, carry, carry_new
+from tests.unit.autoresume.variables_kit import Program, carry, carry_new
 
 ITEM = 4099
 """An index that no sample contains."""

@@ -27,7 +27,7 @@ from lmres.adapters.variables import compare, full_checks, nodes, pickling, queu
 from lmres.adapters.variables.nodes import GraphNode, Kind
 from lmres.adapters.variables.serialization import restore_objects, serialize_objects
 from lmres.adapters.variables.walk import walk
-from tests.unit.adapters.variables_kit import Capture, Program, carry, carry_new
+from tests.unit.autoresume.variables_kit import Capture, Program, carry, carry_new
 
 
 def library(name):

@@ -13,8 +13,8 @@ from lmres.adapters.loaders.kinds import registry
 from lmres.adapters.loaders.kinds.base import DataLoaderKind, IteratorKind, SeekableStreamKind, StreamKind
 from lmres.adapters.loaders.mover import LoaderRestorer
 from lmres.adapters.variables import names, opaque, values
-from tests.unit.adapters.variables_kit import Program
 from tests.unit.autoresume.test_loaders import fixture_passes  # noqa: F401
+from tests.unit.autoresume.variables_kit import Program
 
 ROWS = 40
 BATCH_SIZE = 2

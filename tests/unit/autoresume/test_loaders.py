@@ -16,7 +16,7 @@ from lmres.adapters.capture.rng import get_rng, pack, preserve_rng, set_rng, unp
 from lmres.adapters.loaders.mover import LoaderRestorer
 from lmres.adapters.loaders.passes import LoaderTracker
 from lmres.adapters.variables import views
-from tests.unit.adapters.variables_kit import Program
+from tests.unit.autoresume.variables_kit import Program
 
 READ: list[int] = []
 

@@ -16,7 +16,7 @@ from lmres.autoresume.program.program_text import ProgramText
 from lmres.autoresume.resume.loaded_step import infer_step_from_counters
 from lmres.autoresume.resume.setup_changes import SetupChanges
 from lmres.autoresume.snapshots.contents import numeric_cli_options
-from tests.unit.adapters.variables_kit import Program
+from tests.unit.autoresume.variables_kit import Program
 
 THEN = {"MASTER_PORT": "4001", "host": "node-a", "LMRES_GENERATION": "0", "LMRES_RESUME_STEP": "0"}
 NOW = {"MASTER_PORT": "4002", "host": "node-b", "LMRES_GENERATION": "1", "LMRES_RESUME_STEP": "40"}

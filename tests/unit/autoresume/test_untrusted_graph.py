@@ -16,7 +16,7 @@ import pytest
 from lmres.adapters.variables import nodes
 from lmres.adapters.variables.nodes import Graph, GraphNode, Kind
 from lmres.adapters.variables.views import NAMED
-from tests.unit.adapters.variables_kit import Capture, Program
+from tests.unit.autoresume.variables_kit import Capture, Program
 
 RAN: list[str] = []
 

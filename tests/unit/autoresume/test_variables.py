@@ -40,7 +40,7 @@ from lmres.adapters.variables import frames
 from lmres.adapters.variables.serialization import restore_objects, serialize_objects
 from lmres.adapters.variables.write import TooShort
 from tests.support.messages import mentions
-from tests.unit.adapters.variables_kit import Program, carry, carry_new
+from tests.unit.autoresume.variables_kit import Program, carry, carry_new
 
 
 class Counted:
