@@ -11,7 +11,6 @@ from collections.abc import Callable, Sequence
 from types import FrameType
 from typing import Any
 
-from lmres.adapters.declared import steps
 from lmres.adapters.declared.loader_marks import LoaderMark
 from lmres.adapters.declared.loaders import LoaderState
 from lmres.adapters.declared.states import track_loaders, with_position
@@ -118,7 +117,8 @@ class AttachedSession(Session):
         state.added.update({name: mark.loader for name, mark in state.added.items() if isinstance(mark, LoaderMark)})
         if not state.has_checkpoint:
             return self._restore(step, sys._getframe(1))
-        own_step = steps.agree_on_own_step(step_number("restore", step), has_snapshot=True)
+        own_steps = set(self._ranks.all_gather(step_number("restore", step)))
+        own_step = own_steps.pop() if len(own_steps) == 1 else 0  # a checkpoint that not all ranks have does not count
         record = OwnCheckpoints(self._ranks.from_rank0(lambda: read_record(self._directory)), lambda _: None)
         track_loaders(state.added, self._attachment.calls.passes, log_once)
         step = state.choose(own_step, is_own_newer=own_step > state.step and not record.is_of_run(state.step, own_step))

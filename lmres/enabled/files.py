@@ -106,6 +106,7 @@ class CheckpointFiles(Destination):
         self.ranks = ranks
         self._models = models
         self._captured_s = time.monotonic()
+        self._busy_steps = 0
         self._lineage = 1
         self._directory = directory
         self._folder = layout.run_folder(directory, RUN_ID)
@@ -272,7 +273,8 @@ class CheckpointFiles(Destination):
         """Wait for the pending write, and say where the newest checkpoint of this process is."""
         self.wait()
         if self.ranks.rank == 0 and self._last_written_step >= 0 and not self._last_error:
-            log_once(f"the checkpoint of step {self._last_written_step} is in {self._directory}")
+            part = "the checkpoint" if self.ranks.world_size == 1 else "rank 0's part of the checkpoint"
+            log_once(f"{part} of step {self._last_written_step} is in {self._directory}")
 
     def mark_ended_later(self) -> None:
         """Note in the newest checkpoint that the training has ended at a later step, so that no export mistakes it."""
@@ -293,12 +295,15 @@ class CheckpointFiles(Destination):
         """Measure the duration of the steps from this step on, whose state needs no further capture."""
         self.captured_step = step
         self._captured_s = time.monotonic()
+        self._busy_steps = 0
 
     def urgency(self, step: int) -> Urgency:
         if self.is_writing:
+            self._busy_steps = step - self.captured_step
             return Urgency.NONE
         step_s = (time.monotonic() - self._captured_s) / (step - self.captured_step)
         interval = checkpoint_interval(write_s=self.write_s, step_s=step_s)
+        interval = max(interval, 1 << self._busy_steps.bit_length())  # or ranks that skip steps could take turns
         return Urgency.NONE if step % interval else Urgency.BEST_EFFORT
 
     def admit_request(self) -> bool:

@@ -46,6 +46,8 @@ def is_first_time(step):
     return True
 
 
+if int(os.environ.get("WORLD_SIZE", 1)) > 1:
+    torch.distributed.init_process_group("gloo")
 torch.manual_seed(0)
 model = torch.nn.Linear(4, 1)
 optimizer = torch.optim.SGD(model.parameters(), 0.05, momentum=0.9)
@@ -83,6 +85,8 @@ while step < STEPS:
         if DATA == "peek" and step % 5 == 2:
             print("peek", next(iter(loaders[0])).sum().item())
         print("STEP", step, flush=True)
+        if torch.distributed.is_initialized():
+            torch.distributed.barrier()
         if str(step) in os.environ.get("SAVES", "").split():
             torch.save({"model": model.state_dict(), "optimizer": optimizer.state_dict(), "step": step}, "own.pt")
         if str(step) in os.environ.get("KILLS", "").split() and is_first_time(step):

@@ -112,6 +112,14 @@ def test_a_program_with_enable_moves_under_an_agent_and_back(shell, clean, form)
     assert "It begins at step 0" not in shell.log
 
 
+def test_two_ranks_with_an_older_checkpoint_of_their_own_move_under_an_agent(shell, clean):
+    assert shell.run(f"python {PROGRAM} unchanged plain 10", SAVES="10") == [0]
+    assert shell.run(f"torchrun --standalone --nproc-per-node=2 {PROGRAM} enable+calls plain 15") == [0]
+    line = under_agent(shell, "enable+calls plain 28").replace("torchrun", "torchrun --nproc-per-node=2")
+    assert shell.run(line) == [0]
+    assert shell.log.count("STEP 12") == 2 and shell.log.count("STEP 28") == 2
+
+
 @pytest.mark.parametrize(
     ("form", "data", "step"),
     [
