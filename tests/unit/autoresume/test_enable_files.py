@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 
+from lmres.adapters.snapshots.destination import Urgency
 from lmres.enabled import reading, waits
 from lmres.errors import CaptureError, ConfigError
 from lmres.gemini.files import layout
@@ -83,3 +84,17 @@ def test_steps_of_another_history_stay(tmp_path: Path, newest: Path) -> None:
     again(tmp_path).train(7)
     again(tmp_path)
     assert saved(tmp_path) == [7, 6, 1]
+
+
+@pytest.mark.parametrize("first", [1, 2])
+def test_ranks_that_skip_steps_while_they_write_have_steps_in_common(tmp_path, monkeypatch, first):
+    files = Program(tmp_path).session._files
+    monkeypatch.setattr("lmres.enabled.files.checkpoint_interval", lambda **_: 1)
+    monkeypatch.setattr(type(files), "is_writing", property(lambda _: step == files.captured_step + 1))
+    files.start_interval(first)
+    captured = []
+    for step in range(first + 1, 11):
+        if files.urgency(step) is not Urgency.NONE:
+            files.start_interval(step)
+            captured.append(step)
+    assert captured == [4, 6, 8, 10]
