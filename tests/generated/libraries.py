@@ -11,7 +11,10 @@ from tests.generated.snippets import Snippet
 _PICKLED = {"save": "pickle.dumps($tracked)", "load": "$tracked = pickle.loads(part)"}
 _WITHOUT_PICKLE = {
     "queue.PriorityQueue": {"save": "list($tracked.queue)", "load": "for item in part:\n    $tracked.put(item)"},
-    "itertools.cycle": {"load": "for _ in range($step // STEPS):\n    next($tracked)"},
+    "itertools.cycle": {
+        "save": "$step // STEPS",
+        "load": CLASSES["itertools.cycle"].setup + "\nfor _ in range(part):\n    next($tracked)",
+    },
 }
 
 LIBRARIES = {

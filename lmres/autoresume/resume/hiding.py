@@ -9,6 +9,7 @@ from pathlib import Path
 
 from lmres.adapters.interpose import patches, table
 from lmres.adapters.snapshots.outputs import OutputKeeper
+from lmres.adapters.spi.engine import Memory
 from lmres.adapters.verification import ranks
 from lmres.autoresume.program.outputs import path_calls, places, setup_paths
 from lmres.autoresume.program.outputs.hidden_checkpoints import LoopCheckpoints
@@ -39,6 +40,15 @@ def prepare_start(recorder: SetupRecorder, settings: ResumeSettings) -> None:
         recorder.on_stop.append(lambda: patches.remove(table.HIDDEN_OUTPUTS))
         _log_retry(settings, _FIRST_SETUP)
     recorder.start(record, journal)
+
+
+def prepare_declared(engine: Memory, settings: ResumeSettings, outputs: OutputKeeper) -> None:
+    """Prepare a setup that leads to ``Session.restore``."""
+    notes = engine.notes
+    if settings.has_set_up_failed and notes.run_start and continues_run(settings, notes):
+        leftovers = Leftovers(SetupRecord(notes.setup_record), notes.run_start.began_s, outputs.is_of_run)
+        hide(leftovers, lambda: engine.phase != "live")
+        _log_retry(settings, _FIRST_SETUP)
 
 
 def prepare_resume(attempt: ResumeAttempt, choice: Choice, outputs: OutputKeeper) -> None:

@@ -46,8 +46,10 @@ def is_first_time(step):
     return True
 
 
-if int(os.environ.get("WORLD_SIZE", 1)) > 1:
+if int(os.environ.get("WORLD_SIZE", "1")) > 1:
     torch.distributed.init_process_group("gloo")
+if DATA == "refusing":
+    os.mkdir("out")
 torch.manual_seed(0)
 model = torch.nn.Linear(4, 1)
 optimizer = torch.optim.SGD(model.parameters(), 0.05, momentum=0.9)

@@ -75,6 +75,12 @@ def test_the_snapshot_beats_a_checkpoint_that_the_run_has_saved_a_moment_later(s
 
 
 @pytest.mark.parametrize("form", FORMS[:2])
+def test_a_setup_that_refuses_its_own_folder_is_retried_without_it(shell, clean, form):
+    train(shell, form, "refusing", KILLS="15 30")
+    assert results(shell) == [clean()]
+
+
+@pytest.mark.parametrize("form", FORMS[:2])
 def test_a_checkpoint_of_abandoned_steps_never_wins(shell, clean, form):
     policy = "checkpoint: {interval_steps: 1, durable: {interval_steps: 4, keep: 99}}"
     job = shell.start(under_agent(shell, f"{form} plain 80", policy=policy), SAVES="20 30", PACE_S="0.25")

@@ -45,14 +45,19 @@ START_MARGIN_S = 600
 """Another rank may have started, and created the output folder, this much earlier."""
 
 
+def record_run_start(notes: Notes) -> None:
+    """Record this process's command, and when the run has begun."""
+    began_s = notes.run_start.began_s if notes.run_start else mtime_barrier() - process.age_s() - START_MARGIN_S
+    notes.run_start = RunStart(command_digest(), began_s)
+
+
 def record_loop_start(engine: Memory) -> None:
     """Record the time, the working directories and the paths in the environment when training starts or resumes."""
     now_s = mtime_barrier()
     notes = engine.notes
     if notes.loop_start_s is None:
         notes.loop_start_s = now_s
-    began_s = notes.run_start.began_s if notes.run_start else now_s - process.age_s() - START_MARGIN_S
-    notes.run_start = RunStart(command_digest(), began_s)
+    record_run_start(notes)
 
     # Only variables that the running source files mention can be output paths. Other values may be secrets.
     files = {frame.f_code.co_filename for frame in program_stack(sys._getframe())}
