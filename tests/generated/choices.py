@@ -138,6 +138,8 @@ class Program:
             return "the loop changes an object whose state cannot be read"
         if self["fault"] == "standby_has_other_data":
             return "the only standby has other data"
+        if self["form"] != "unchanged" and self["folder"] == "refuse" and self["fault"] in ("deadline", "stop_file"):
+            return "the exit of a program with the two calls ends its training, and it refuses a finished one's folder"
         if self["own_fault"].endswith("always"):
             return f"the phase {self['phase']} fails in every attempt"
         return ""
