@@ -56,6 +56,12 @@ def test_a_recovery_that_is_disturbed_does_so_too(tmp_path, case):
     ends_like_a_clean_run(draw(AFTER_TWO_FAULTS[case]), tmp_path)
 
 
+def test_a_standby_with_other_data_is_refused_after_it_has_loaded_the_programs_checkpoint(tmp_path):
+    program = draw(1710025, {"form": "two_calls"})
+    result = Runner(origins=[program.origin]).run(program, tmp_path)
+    assert result.outcome == "stopped", result
+
+
 KILLED = PLAIN | {"folder": "rmtree", "checkpoint": "none", "fault": "kill", "point": "step", "interval": "7"}
 
 

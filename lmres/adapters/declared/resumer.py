@@ -137,7 +137,11 @@ class DeclaredResumer(ResumeListener):
         if self._resharding is None and not self._settings.is_update:
             has_same_machine = metadata.set_up.machine == self._attachment.contents.setup_metadata.machine
             self._findings.data = setup_data.compare(
-                metadata.data, data, is_new_job=self._settings.is_new_job, has_same_machine=has_same_machine
+                metadata.data,
+                data,
+                is_new_job=self._settings.is_new_job,
+                has_same_machine=has_same_machine,
+                had_other_batch=self._attachment.hashes.retry_hints.previous.other_data,
             )
 
     def _restore(self, tracked_names: Collection[str]) -> None:

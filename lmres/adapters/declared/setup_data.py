@@ -1,7 +1,8 @@
 """Hash the tensors, arrays, lists of integers and files of the setup, so that a new host with other data is noticed.
 
-``verification.host_data`` decides what a difference means. After the load of a user checkpoint, only datasets count,
-because any other variable may have come from that checkpoint. The same holds for any object with a ``state_dict``.
+``verification.host_data`` decides what a difference means. After the load of a user checkpoint, a variable outside a
+dataset may have come from it, so it counts only once a repeated step has had another batch. An object with a
+``state_dict`` never counts.
 """
 
 import json
@@ -24,18 +25,21 @@ from lmres.adapters.verification.host_data import MAX_OBJECTS, DataReport
 MIN_ELEMENTS = 64
 MAX_DATASETS = 32
 FILES = "<files>"
+DOUBTFUL = "<after a load>"
 
 
 def describe_data(frame: FrameType, objects: ProgramObjects, *, has_loaded: bool) -> dict[str, str]:
     """Return the type, the shape and a digest of the largest tensors and arrays in host memory, by path.
 
-    The files that the setup names are described too, as JSON under the key ``FILES``.
+    The files that the setup names are described too, as JSON under the key ``FILES``. ``DOUBTFUL`` lists the
+    paths whose values may have come from a user checkpoint.
     """
     skipped = set(map(id, (*objects.optimizers, *objects.schedulers)))
     walked = list(variables.walk(variables.frame_variables(frame), skipped))
     named = [] if has_loaded else [obj for _, obj, owners in walked if not owners]
     found = [(path, obj) for path, obj, owners in walked if _is_data(obj) and not (owners and _is_array(obj))]
-    arrays = [] if has_loaded else [(path, obj) for path, obj in found if _is_array(obj)]
+    arrays = [(path, obj) for path, obj in found if _is_array(obj)]
+    doubtful = {path for path, _ in arrays} if has_loaded else set()
     datasets = [(path, obj) for path, obj in found if not _is_array(obj)]
     skipped = set(map(id, (obj for _, obj in datasets)))
     for _ in range(MAX_DATASETS):
@@ -49,9 +53,11 @@ def describe_data(frame: FrameType, objects: ProgramObjects, *, has_loaded: bool
             if _is_data(obj):
                 (arrays if _is_array(obj) else datasets).append((inner_path, obj))
 
-    arrays.sort(key=lambda pair: -getattr(pair[1], "nbytes", len(pair[1])))
+    arrays.sort(key=lambda pair: (pair[0] in doubtful, -getattr(pair[1], "nbytes", len(pair[1]))))
     with plain_tensor_ops():
         described = {path: _describe(array) for path, array in arrays[:MAX_OBJECTS]}
+    if doubtful:
+        described[DOUBTFUL] = json.dumps(sorted(doubtful & described.keys()))
     if files := data_files.find_file_sets(named):
         described[FILES] = json.dumps(files)
     return described
@@ -83,7 +89,12 @@ def _describe(array: Any) -> str:
 
 
 def compare(
-    earlier: Mapping[str, str], current: Mapping[str, str], *, is_new_job: bool, has_same_machine: bool
+    earlier: Mapping[str, str],
+    current: Mapping[str, str],
+    *,
+    is_new_job: bool,
+    has_same_machine: bool,
+    had_other_batch: bool = False,
 ) -> DataReport:
     """Compare two results of ``describe_data``.
 
@@ -92,8 +103,12 @@ def compare(
         current: That of this process.
         is_new_job: Whether the user may have changed the data in between.
         has_same_machine: Otherwise the same files may give other floating-point numbers, which do not count.
+        had_other_batch: Whether a step of an earlier attempt has had another batch than before the restart.
     """
-    paths = [path for path in current if path in earlier and path != FILES]
+    skipped = {FILES, DOUBTFUL}
+    if not had_other_batch:
+        skipped.update(json.loads(earlier.get(DOUBTFUL, "[]")), json.loads(current.get(DOUBTFUL, "[]")))
+    paths = [path for path in current if path in earlier and path not in skipped]
     paths = [path for path in paths if (has_same_machine or "float" not in current[path])]
     changed = {
         path: f"{path} was {earlier[path]}, is {current[path]}" for path in paths if earlier[path] != current[path]

@@ -62,6 +62,7 @@ ALL_THERE_IS = """
     show(sys.getrecursionlimit(), hash("a"), site.ENABLE_USER_SITE, sys.dont_write_bytecode)
     show([type(f) for f in sys.meta_path])
     pinning = ("lmres.adapters.code", "lmres.adapters.interpose", "lmres.link.code")  # needed only to pin files
+    pinning += ("lmres.system.warning_filters",)  # or to fork the server's checks
     show([name for name in sorted(sys.modules) if name.startswith("lmres") and not name.startswith(pinning)])
     show(sys.path_hooks, sys.getswitchinterval())
     show(len(os.listdir("/proc/self/fd")), open("/proc/self/cmdline", "rb").read(), open("/proc/self/comm").read())
