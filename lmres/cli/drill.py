@@ -19,7 +19,7 @@ from lmres.drill.runner import DrillResult, run_campaign
 from lmres.drill.score import BurstScore, Effectiveness, estimate_effectiveness
 from lmres.drill.trace import read_trace
 from lmres.errors import ConfigError, ExitCode
-from lmres.policy.load import expand_variables, read_policy
+from lmres.policy.load import read_policy
 from lmres.policy.schema import AUTO, Policy
 
 MAX_LISTED = 10
@@ -59,8 +59,7 @@ def resolve_campaign(arguments: argparse.Namespace) -> Campaign:
     options = {"minutes": arguments.minutes, "seed": arguments.seed}
     overrides = {name: value for name, value in options.items() if value is not None}
     if arguments.policy is not None:
-        policy = expand_variables(read_policy(arguments.policy), source=f"policy {arguments.policy}")
-        overrides["policy"] = override_auto_settings(policy, campaign.policy)
+        overrides["policy"] = override_auto_settings(read_policy(arguments.policy), campaign.policy)
     campaign = replace(campaign, **overrides)
 
     for problem in campaign.problems():

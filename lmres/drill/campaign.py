@@ -12,7 +12,7 @@ faults:
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from pathlib import Path
 from random import Random
 from typing import Annotated, Final, Literal
@@ -23,7 +23,7 @@ from lmres.drill.faults import FAULT_KINDS
 from lmres.drill.outages import TracedFault, length_days
 from lmres.drill.score import MIN_VOTERS
 from lmres.errors import ConfigError
-from lmres.policy.load import expand_variables, read_bytes
+from lmres.policy.load import read_bytes
 from lmres.policy.messages import format_value, suggest_name
 from lmres.policy.paths import local_path
 from lmres.policy.schema import AUTO, Count, Line, Policy, Seconds, setting
@@ -190,8 +190,7 @@ def load_campaign(name: str) -> Campaign:
             f"no campaign {format_value(name)}; allowed: {', '.join(BUILTIN_CAMPAIGNS)}, or the path of a .yaml file"
         )
     data = read_bytes(path, what="campaign")
-    campaign = read_section(data, Campaign, source=f"campaign {path}", version="schema_version")
-    return replace(campaign, policy=expand_variables(campaign.policy, source=f"campaign {path}"))
+    return read_section(data, Campaign, source=f"campaign {path}", version="schema_version")
 
 
 # -- scheduling: listed, random or replayed faults --------------------------------------------------------------------

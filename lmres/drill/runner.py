@@ -27,6 +27,7 @@ from lmres.errors import ExitCode, LmresError
 from lmres.observer.client import Observer, RunAddress
 from lmres.observer.events import EventFields
 from lmres.observer.requests import stop_run
+from lmres.policy.paths import escape_dollars
 from lmres.policy.schema import AUTO, Policy, policy_to_yaml
 from lmres.system.atomic_files import write_atomically
 
@@ -78,13 +79,13 @@ class DrillResult:
 def drill_policy(campaign: Campaign, folder: Path) -> Policy:
     """Adapt the campaign's policy for a drill.
 
-    This adds a health command that the drill can make fail, removes the webhook, and resolves a relative checkpoint
-    directory against ``folder``.
+    This adds a health command that the drill can make fail, removes the webhook, and replaces the checkpoint directory
+    with one in ``folder``.
     """
     checkpoint = campaign.policy.checkpoint
-    directory = checkpoint.durable.directory
-    if directory is not None and "://" not in directory and not directory.startswith("~"):
-        checkpoint = replace(checkpoint, durable=replace(checkpoint.durable, directory=str(folder / directory)))
+    if checkpoint.durable.directory is not None:
+        directory = escape_dollars(str(folder / "checkpoints"))
+        checkpoint = replace(checkpoint, durable=replace(checkpoint.durable, directory=directory))
 
     detection = campaign.policy.detection
     marker_file = f"{shlex.quote(str(folder))}/unhealthy-$LMRES_NODE_ID"

@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from lmres.cli.drill import format_totals, override_auto_settings
-from lmres.cli.main import main
+from lmres.cli.drill import format_totals, override_auto_settings, resolve_campaign
+from lmres.cli.main import build_parser, main
 from lmres.drill.campaign import (
     BUILTIN_CAMPAIGNS,
     MIN_GAP_S,
@@ -33,6 +33,17 @@ HEAD = "schema_version: 1\n"
 
 def test_the_checkpoints_of_a_soak_lie_in_its_own_folder(tmp_path: Path) -> None:
     assert drill_policy(load_campaign("soak"), tmp_path).checkpoint.durable.directory == str(tmp_path / "checkpoints")
+
+
+@pytest.mark.parametrize("directory", ["/real", "~/real", "../real", "s3://bucket/real", "file:///real", "$UNSET/real"])
+def test_a_drill_never_uses_the_checkpoint_directory_of_a_policy(tmp_path: Path, directory: str) -> None:
+    policy = f"checkpoint.durable: {{directory: '{directory}', keep: 5}}"
+    (tmp_path / "p.yaml").write_text(HEAD + policy)
+    (tmp_path / "c.yaml").write_text(f"{HEAD}faults: [{{what: kill_worker}}]\npolicy:\n  {policy}")
+    for given in (["smoke", f"--policy={tmp_path}/p.yaml"], [f"{tmp_path}/c.yaml"]):
+        campaign = resolve_campaign(build_parser().parse_args(["drill", *given]))
+        durable = drill_policy(campaign, tmp_path / "drill").checkpoint.durable
+        assert (durable.directory, durable.keep) == (f"{tmp_path}/drill/checkpoints", 5)
 
 
 def test_a_start_from_step_0_shows_in_the_totals() -> None:
