@@ -55,29 +55,50 @@ def parse_trace(text: str, *, source: str) -> tuple[TracedFault, ...]:
 
 
 def _parse_table(text: str, source: str) -> list[TracedFault]:
-    header = text[:_MAX_HEADER_CHARS].splitlines()[0]
-    try:
-        separator = csv.Sniffer().sniff(header, _SEPARATORS).delimiter
-    except csv.Error as error:
-        expected = f"{','.join(COLUMNS)}; remove any lines above these names"
-        raise ConfigError(f"trace {source}, line 1: found {format_value(header)}; expected: {expected}") from error
-
+    separator = _find_separator(text[:_MAX_HEADER_CHARS].splitlines()[0], source)
     reader = csv.reader(io.StringIO(text, newline=None), delimiter=separator, skipinitialspace=True, strict=True)
-    stripped_rows = ([cell.strip() for cell in row] for row in reader)
+    names: list[str] = []
+    rows = []
+    line = 1  # where the current row begins; a quoted value may span lines
     try:
-        names = _column_names(next(stripped_rows))
-        rows = [(reader.line_num, _name_cells(names, row)) for row in stripped_rows if any(row)]
-    except (csv.Error, ValueError) as error:
-        raise ConfigError(f"trace {source}, line {reader.line_num}: {error}") from error
+        for row in ([cell.strip() for cell in row] for row in reader):
+            if not names:
+                names = _column_names(row)
+            elif any(row):
+                rows.append((line, _name_cells(names, row)))
+            line = reader.line_num + 1
+    except csv.Error as error:
+        problem = f'found a quote that does not enclose a whole value ({error}); close it, or write "" for a quote'
+        raise ConfigError(f"trace {source}, line {line}: {problem}") from error
+    except ValueError as error:
+        raise ConfigError(f"trace {source}, line {line}: {error}") from error
 
     numbers = (cells[column] for _, cells in rows for column in ("start_days", "end_days"))
     decimal_mark = "." if separator != ";" or any(map(_HAS_DECIMAL_POINT.fullmatch, numbers)) else ","
     return [_parse_fault(cells, decimal_mark, f"trace {source}, line {line}") for line, cells in rows]
 
 
+def _find_separator(header: str, source: str) -> str:
+    """Return the separator that yields the most required columns. The name of a column may contain another one."""
+    separators = [separator for separator in _SEPARATORS if separator in header]
+    if not separators:
+        expected = f"{','.join(COLUMNS)}; remove any lines above these names"
+        raise ConfigError(f"trace {source}, line 1: found {format_value(header)}; expected: {expected}")
+
+    def count_columns(separator: str) -> int:
+        return len(set(map(_column_name, header.split(separator))).intersection(_REQUIRED_COLUMNS))
+
+    return max(separators, key=count_columns)
+
+
+def _column_name(cell: str) -> str:
+    """Normalize a cell of the header, so that "Start (days)" becomes ``start_days``."""
+    return "_".join(re.findall(r"[^\W_]+", cell.lower()))
+
+
 def _column_names(header: list[str]) -> list[str]:
-    """Normalize the header, so that "Start (days)" becomes ``start_days``. Raises ValueError if a column is missing."""
-    names = ["_".join(re.findall(r"[^\W_]+", cell.lower())) for cell in header]
+    """Return the normalized names in the header. Raises ValueError if a column is missing."""
+    names = list(map(_column_name, header))
     bad_columns = [name for name in _REQUIRED_COLUMNS if names.count(name) != 1]
     if bad_columns:
         raise ValueError(

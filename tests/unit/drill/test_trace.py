@@ -47,6 +47,9 @@ def test_a_fault_that_has_not_ended() -> None:
         (f'{HEAD}\nn1,"1,234",,x,y,z\n', "line 2.*thousands"),  # this and the next two could mean two things
         (f'{HEAD}\nn1,1.5,"2,5",x,y,z\n', "line 2: end_days"),
         (f"{HEAD}\nn1,1,5,2,5,x,y,z\n", "line 2: found 8 values"),
+        (f'{HEAD}\nn1,1,2,x,y,"a\nb"\nn2,1,2,x,y,"lost\nn3,1,2,x,y,z\n', "line 4: found a quote"),
+        (f'{HEAD}\nn2,1,2,x,y,"lost\nn3,1,2,x,y,"z"\n', "line 2: found a quote"),
+        (f'{HEAD}\nn1,soon,2,x,y,"a\nb"\n', "line 2: start_days"),
     ],
 )
 def test_a_wrong_trace_is_refused(text: str, words: str) -> None:
@@ -76,6 +79,9 @@ GERMAN = TABLE.replace(",", ";").replace(".", ",")
         "".join('"' + line.replace(",", '","') + '"\n' for line in TABLE.splitlines()).encode(),
         TABLE.replace(",", ";").encode(),
         f"{GERMAN};;;;;\n\n".encode(),
+        GERMAN.replace("description", "cause, if known, or a, b, c, d, e").encode(),
+        TABLE.replace(",", "\t").replace("start_days", "Start, days").encode(),
+        TABLE.replace("description", "cause; a; b; c; d; e; f").encode(),
         "kind,end_days,start_days,node,\nGPU,1200.25,1.5,nä,\nNIC,,2.125,n2,\n".encode(),
     ],
 )
