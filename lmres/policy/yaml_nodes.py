@@ -3,6 +3,7 @@
 The reader refuses what makes a policy hard to read, expensive to parse, or different from what its author sees:
 
 * anchors, aliases and explicit tags,
+* an unquoted value that continues on the next line, which is usually a mistyped setting,
 * a document that is too large or too deeply nested, and
 * the curly quotes and Unicode spaces that editors and web pages insert, which YAML would take for parts of a value.
 """
@@ -53,15 +54,22 @@ def compose(document: str | bytes) -> Node | None:
     yaml = YAML(typ="safe", pure=True)
     yaml.Composer = _PlainComposer
     try:
-        root: Node | None = yaml.compose(text)
+        roots: list[Node] = [root for root in yaml.compose_all(text) if not _is_empty(root)]
     except MarkedYAMLError as error:
-        problem = str(error.problem or error.context)
+        problem = ", ".join(filter(None, (error.context, error.problem)))
         mark = error.problem_mark or error.context_mark
         raise InvalidYaml(mark.line + 1, f"not YAML: {problem}{_syntax_advice(problem)}") from error
     except (ValueError, OverflowError, AssertionError) as error:
         # The library lets these escape, for example for "\UFFFFFFFF" and for "%YAML 1.3".
         raise InvalidYaml(1, f"not YAML: {error}") from error
-    return root
+    if len(roots) > 1:
+        raise InvalidYaml(roots[1].start_mark.line + 1, "found a second document; allowed: one, remove the --- above")
+    return roots[0] if roots else None
+
+
+def _is_empty(node: Node) -> bool:
+    """Return whether a document has no content, as after a final ``---``."""
+    return isinstance(node, ScalarNode) and node.style is None and not node.value
 
 
 def decode(document: str | bytes) -> str:
@@ -139,6 +147,13 @@ class _PlainComposer(Composer):
         if isinstance(node, ScalarNode):
             if node.style is None and node.value.startswith(_CURLY_QUOTES):
                 raise InvalidYaml(line, f'found {format_value(node.value)} in curly quotes; write straight ones: "')
+            if node.style is None and node.value and node.end_mark.line > node.start_mark.line:
+                raise InvalidYaml(
+                    line,
+                    f"found the value {format_value(node.value)}, which continues to line {node.end_mark.line + 1};"
+                    " write a setting as 'name: value' with a space, indented like its neighbors, or put a long value"
+                    " in quotes",
+                )
             try:  # JSON escapes some characters as surrogate pairs
                 node.value = node.value.encode("utf-16", "surrogatepass").decode("utf-16")
             except UnicodeDecodeError as error:

@@ -171,7 +171,10 @@ def test_fields_are_read() -> None:
         ("\tmode: restart", ["line 2: not YAML", "tabs"]),
         ("mode: \x07", ["line 2: not YAML", "U+0007"]),
         ('mode: "\\UFFFFFFFF"', ["not YAML"]),
-        ("---\nmode: restart", ["not YAML"]),
+        ("---\nmode: restart", ["line 3: found a second document"]),
+        ("checkpoint.durable:\n  directory: /ck\n    keep:3", ["line 3: found the value '/ck keep:3'", "line 4"]),
+        ("detection.health.command: check\n  interval_s=3", ["line 2: found the value", "line 3"]),
+        ('mode: "restart', ["while scanning a quoted scalar, found unexpected end"]),
     ],
 )
 def test_a_mistake_is_named_with_line_field_value_and_remedy(text: str, parts: list[str]) -> None:
@@ -202,6 +205,17 @@ def test_a_mistake_is_named_with_line_field_value_and_remedy(text: str, parts: l
 )
 def test_a_document_that_is_no_policy(text: str, part: str) -> None:
     assert part in refusal(text)
+
+
+@pytest.mark.parametrize("end", ["---", "---\n# a comment\n", "...\n", "---\n---\n"])
+def test_a_final_document_marker_is_ignored(end: str) -> None:
+    assert parse_policy(f"---\nschema_version: 1\nmode: quorum\n{end}", source="p.yaml").mode == "quorum"
+
+
+@pytest.mark.parametrize("value", ['"check\n  gpus"', ">-\n  check\n  gpus", "\n  check gpus"])
+def test_a_long_value_may_span_lines_if_it_is_marked(value: str) -> None:
+    policy = parse_policy(f"schema_version: 1\ndetection.health.command: {value}", source="p.yaml")
+    assert policy.detection.health.command == "check gpus"
 
 
 def test_another_version_is_the_only_problem_reported() -> None:
