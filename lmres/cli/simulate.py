@@ -180,7 +180,7 @@ def _read_bench_restart_s(path: str) -> float | None:
         report = msgspec.json.decode(Path(path).read_bytes(), type=_BenchReport)
     except OSError as error:
         raise ConfigError(f"--bench {path}: cannot be read ({error.strerror})") from error
-    except msgspec.MsgspecError as error:
+    except (msgspec.DecodeError, ValueError, RecursionError) as error:
         raise ConfigError(f"--bench {path}: expected the output of 'lmres bench --json' ({error})") from error
     return median_restart_s(
         msgspec.to_builtins(recovery) for fault in report.faults.values() for recovery in fault.agents

@@ -189,7 +189,7 @@ def _read_newest(
             if msgspec.json.decode(data, type=_Versioned).format > FORMAT:
                 raise RecordError("a newer version of lmres has written it")
             return msgspec.json.decode(data, type=JobRecord)
-        except (OSError, RecordError, msgspec.DecodeError) as error:
+        except (OSError, RecordError, msgspec.DecodeError, ValueError, RecursionError) as error:
             failures.append(Unreadable(key=str(path), problem=str(error)))
     problems += failures[:1]
     return None

@@ -41,7 +41,7 @@ def read_trainings(data: bytes, path: Path) -> list[LedgerEntry]:
     """Parse the contents of the ledger file at ``path``. Raises ConfigError if it is corrupt or has another version."""
     try:
         contents = msgspec.json.decode(data or b"{}", type=_LedgerFile)
-    except msgspec.DecodeError as error:
+    except (msgspec.DecodeError, ValueError, RecursionError) as error:
         raise ConfigError(
             f"{path} is damaged ({error}). Delete the file. To continue an earlier run, pass its --id (see "
             "'lmres checkpoints list')"

@@ -187,7 +187,7 @@ def _is_truncated(path: Path) -> bool:
             header = json.loads(b"{" + file.read(header_bytes - 1))
             end_offsets = [tensor["data_offsets"][1] for name, tensor in header.items() if name != "__metadata__"]
             return bool(size < 8 + header_bytes + max(end_offsets, default=0))
-        except (ValueError, LookupError, TypeError):  # Not a safetensors file.
+        except (ValueError, LookupError, TypeError, RecursionError):  # Not a safetensors file.
             return False
 
 

@@ -64,7 +64,7 @@ class Exclusions:
         """Add what an earlier job has found in the same environment."""
         try:
             earlier = msgspec.json.decode(_path_for(launch).read_bytes(), type=_Remembered)
-        except (OSError, msgspec.DecodeError):  # this job finds the modules itself
+        except (OSError, msgspec.DecodeError, RecursionError):  # this job finds the modules itself
             return
         if "torch" not in earlier.reasons and all(file_stamp(path) == stamp for path, stamp in earlier.files.items()):
             self._remembered |= earlier.reasons

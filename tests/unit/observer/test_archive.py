@@ -59,6 +59,15 @@ def test_a_write_that_was_cut_off_hides_nothing_and_damage_is_named(tmp_path):
     assert ["damaged" in history.unreadable[0].key, "newer version" in history.unreadable[1].problem] == [True, True]
 
 
+@pytest.mark.parametrize("value", [b"[" * 200_000, b'{"a":' * 200_000, b'"\xff"'], ids=["lists", "objects", "bytes"])
+def test_a_file_that_the_parser_gives_up_on_is_named(tmp_path, value):
+    write(tmp_path, job_record("first", failures=1))
+    (path,) = files(tmp_path)
+    path.with_name("0000000200000-odd-00000001.json").write_bytes(b'{"format": 1, "run_id": ' + value + b"}")
+    history = read_history(str(tmp_path), None)
+    assert len(history.jobs) == 1 and "odd" in history.unreadable[0].key
+
+
 def test_no_credential_is_stored_and_the_files_are_private(tmp_path):
     record = job_record(failures=1)
     plan = replace(record.status.plan, code=CodeVersion(number=2, arguments=("--key", "planted-1234")))
