@@ -171,7 +171,7 @@ class SetAsideStates:
         Args:
             token_prefix: The beginning of the names that this job has passed to ``candidates``.
         """
-        for directory in {state.directory for state in _list_states()}:
+        for directory in {note.parent for note in _list_notes()}:  # a folder may have lost all its steps
             is_own = directory == self._continued or directory.name.startswith(token_prefix)
             if is_own and str(directory) != self._checkpoint_directory:
                 _remove(directory)
@@ -199,22 +199,30 @@ def _step_folders(directory: Path) -> list[Path]:
     return [folder for folder in directory.glob("*/step-*") if layout.parse_step_folder(folder) is not None]
 
 
-def _list_states() -> list[_State]:
-    """Return this user's states that have a note. Another user's files are never restored, since they hold pickles."""
-    states = []
+def _list_notes() -> list[Path]:
+    """Return the notes in this user's folders. Another user's files are never restored, since they hold pickles."""
+    notes = []
     for root in _roots():
         paths = []
         with contextlib.suppress(OSError):
             paths = list(root.glob(f"*/{_NOTE_PREFIX}*"))
         for path in paths:
-            with contextlib.suppress(OSError, msgspec.DecodeError):  # another host is writing or deleting the folder
-                if not is_own_folder(path.parent):
-                    continue
-                note = msgspec.json.decode(path.read_bytes(), type=_Note)
-                folder = max(_step_folders(path.parent), key=lambda folder: folder.stat().st_mtime, default=None)
-                key = None if folder is None else layout.parse_step_folder(folder)
-                if folder is not None and key is not None:
-                    states.append(_State(path.parent, note, key.step, folder.stat().st_mtime))
+            with contextlib.suppress(OSError):  # another host is deleting the folder
+                if is_own_folder(path.parent):
+                    notes.append(path)
+    return notes
+
+
+def _list_states() -> list[_State]:
+    """Return this user's states that have a note."""
+    states = []
+    for path in _list_notes():
+        with contextlib.suppress(OSError, msgspec.DecodeError, RecursionError):  # another host is changing the folder
+            note = msgspec.json.decode(path.read_bytes(), type=_Note)
+            folder = max(_step_folders(path.parent), key=lambda folder: folder.stat().st_mtime, default=None)
+            key = None if folder is None else layout.parse_step_folder(folder)
+            if folder is not None and key is not None:
+                states.append(_State(path.parent, note, key.step, folder.stat().st_mtime))
     return states
 
 
