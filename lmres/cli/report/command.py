@@ -14,9 +14,10 @@ import subprocess
 import sys
 import time
 from collections.abc import Iterator, Sequence
-from contextlib import closing, contextmanager, suppress
+from contextlib import closing, contextmanager, nullcontext, suppress
 from importlib import metadata
 from pathlib import Path
+from typing import BinaryIO
 
 import msgspec
 
@@ -39,6 +40,7 @@ from lmres.observer.status import RunStatus
 from lmres.policy.messages import format_value
 from lmres.policy.paths import local_path
 from lmres.prefix.reports import local_runs
+from lmres.system.atomic_files import replacing
 from lmres.system.credential_marks import CredentialMarks
 from lmres.system.formatting import format_bytes, join_truncated
 
@@ -74,7 +76,7 @@ def execute(arguments: argparse.Namespace, output: CommandOutput) -> int:
     report = _Report(arguments)
     target = Path(local_path(arguments.to or time.strftime("lmres-report-%Y%m%d-%H%M%S.tar.gz"), what="--to"))
     try:
-        with open(target, "wb", opener=lambda path, flags: os.open(path, flags, 0o600)) as file:
+        with _open_private(target) as file:
             with closing(Archive(file, "lmres-report", report.marks)) as archive:
                 report.write(archive)
             file.flush()
@@ -86,11 +88,26 @@ def execute(arguments: argparse.Namespace, output: CommandOutput) -> int:
     lines = [
         f"wrote {target} ({format_bytes(size)}): {report.headline}",
         *(f"missing: {problem}" for problem in missing),
-        "Credentials are redacted. Host names, paths and the program's output are not, so read it before you share it.",
+        "Recognized credentials are redacted. Host names, paths and the program's output remain, so read it before you"
+        " share it.",
     ]
     result = {"file": str(target), "run_id": report.run_id, "contents": list(archive.contents), "missing": missing}
     output.emit(result, "\n".join(map(sanitize, lines)))
     return 0
+
+
+@contextmanager
+def _open_private(target: Path) -> Iterator[BinaryIO]:
+    """Open a file that only this user can read, and that replaces ``target`` once it is complete.
+
+    An existing file is not reused, because others may have it open, or may own it. A pipe or a device is written to.
+    """
+    is_stream = target.exists() and not target.is_file()
+    with (
+        nullcontext(target) if is_stream else replacing(Path(os.path.realpath(target))) as path,
+        open(path, "wb", opener=lambda name, flags: os.open(name, flags, 0o600)) as file,
+    ):
+        yield file
 
 
 class _IncidentList(msgspec.Struct):

@@ -98,6 +98,24 @@ def test_a_copied_event_file_suffices_and_the_missing_parts_are_named(
         assert f"missing: the {part}" in files["README.txt"]
 
 
+@pytest.mark.parametrize("name", ["public", "link"])
+def test_a_report_that_replaces_a_public_file_is_private(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str
+) -> None:
+    monkeypatch.setattr(command, "_LMRES", (str(tmp_path / "broken"),))
+    event = {"event": "agent_left", "time": 1.0, "run_id": "mine", "node_id": "a", "generation": 1}
+    (tmp_path / "copy.jsonl").write_text(json.dumps(event) + "\n")
+    public = tmp_path / "public"
+    public.write_text("old")
+    public.chmod(0o666)
+    (tmp_path / "link").symlink_to(public)
+    with public.open("rb") as opened_earlier:
+        assert main(["report", "--events", "copy.jsonl", "--to", name]) == 0
+        assert opened_earlier.read() == b"old"
+    assert public.stat().st_mode & 0o777 == 0o600 and "README.txt" in contents(io.BytesIO(public.read_bytes()))
+    assert sorted(path.name for path in tmp_path.iterdir()) == ["copy.jsonl", "link", "public"]
+
+
 def test_the_history_beside_the_checkpoints_suffices(tmp_path: Path) -> None:
     record = job_record(failures=1)
     record = replace(record, incidents=(replace(record.incidents[0], cause="bad name \udcff.jpg"),))
