@@ -23,6 +23,7 @@ from lmres.rendezvous.handler import LmresHandler
 from lmres.rendezvous.options import POLL_KEY, AgentOptions, parse_options, policy_file
 from lmres.rendezvous.protocol.records import RunKeys
 from lmres.store.api import Store
+from lmres.system import credentials
 from lmres.system.addresses import default_node_id
 from lmres.system.advice import option_names
 
@@ -115,6 +116,7 @@ def _start_webhook(options: AgentOptions, policy: Policy) -> Notifier | None:
     from lmres.observer.webhook.messages import MessageRules
     from lmres.observer.webhook.notifier import WebhookNotifier
 
+    credentials.remember(credentials.credentials_of_setting("webhook", url))  # its variable may have any name
     rules = MessageRules(policy=policy, run_id=options.run_id, node_id=options.node_id or default_node_id())
     store = ObserverStore(options.store, uuid.uuid4().hex)
     return WebhookNotifier(url, rules, store, RunKeys(run=options.run_key).webhook_claims)

@@ -93,7 +93,7 @@ LIMITS = {
         "gemini.files.before_spike:NEWEST_KEPT": "latest loss spikes whose checkpoints are kept, besides the first",
         "policy.yaml_nodes:MAX_CHARS": "characters in a YAML policy",
         "adapters.bootstrap.crash:MAX_ERROR_CHARS": "characters of an exception's message that are examined",
-        "system.credentials:MIN_CHARS": "length below which a credential's value is not searched for in text",
+        "system.credentials:MIN_WORD_CHARS": "length below which a credential's value is not searched for in text",
         "rendezvous.agent.event_log:MAX_BYTES": "size at which the file of events is rotated",
         "observer.jobs:MAX_INCIDENTS": "incidents of a job that are kept beside its checkpoints",
         "observer.archive:MAX_JOBS": "jobs of a run whose incidents the commands read",

@@ -21,6 +21,8 @@ import site
 import sys
 import zlib
 
+from lmres.system.credential_names import is_credential
+
 TYPE_CHECKING = False  # defined here because importing typing takes longer than everything else
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -47,7 +49,6 @@ LOAD_TIME_ENV_PREFIXES = (
 )
 """The prefixes of environment variables that libraries read at load time in ways that lmres cannot observe."""
 _ENTRY_PATTERN = r"\$\w+=\w*(:([0-9a-f]{2})*)?|[!~]?[^\W\d]\w*(\.[^\W\d]\w*)*"
-_SECRET_MARKERS = (b"TOKEN_", b"SECRET", b"KEY", b"PASS", b"CREDENTIAL", b"AUTH")
 _INTERNAL_ENV_PREFIXES = (b"LMRES_", b"PYTHONPATH")
 _MAX_VALUE_BYTES = 1000
 _ANNOUNCED_MODULES = ("torch", "torch._dynamo")
@@ -199,7 +200,8 @@ class ImportOrderRecorder:
         else:
             entry += str(zlib.crc32(value))
 
-        is_secret = any(word in name.upper() + b"_" for word in _SECRET_MARKERS) or b"@" in value
+        is_url = b"://" in value or b"@" in value  # its login, path or query may be a credential
+        is_secret = is_url or is_credential(os.fsdecode(name), os.fsdecode(value))
         # A warm worker cannot tell which of its preloaded modules a cold start would import before this change.
         if self._is_warm or is_secret or len(value) > _MAX_VALUE_BYTES:
             return entry

@@ -1,9 +1,10 @@
 """Let a later command recognize a job's credentials in the job's output, without storing the credentials.
 
 A program may print a token from its environment. The shell that runs ``lmres report`` does not have that variable, so
-``credentials.redact`` would not know the value. An agent and a crashing worker therefore leave a *mark* of each
-credential in the private state directory: its first two characters, its length and its CRC-32. Marks never leave the
-host. A crashing worker imports this module, so it needs only the standard library.
+``credentials.redact`` would not know the value. Each process therefore leaves a *mark* of each credential in the
+private state directory: its first two characters, its length and its CRC-32. An agent does so when it starts, and a
+worker after its first step and when it crashes. Marks never leave the host. A crashing worker imports this module, so
+it needs only the standard library.
 """
 
 import json
@@ -44,7 +45,7 @@ class CredentialMarks:
             try:
                 for start, length, checksum in json.loads(path.read_bytes()):
                     self._checksums.setdefault((start, length), set()).add(checksum)
-            except (OSError, ValueError, TypeError):
+            except (OSError, ValueError, TypeError, RecursionError):
                 self.is_complete = False
 
     def find(self, text: str) -> set[str]:

@@ -3,12 +3,13 @@
 ``redact`` is the one filter for the text that leaves a worker: its messages to the agent, its traceback, and the lines
 of its output that lmres quotes. It removes
 
-* the values of this process's environment variables and arguments whose names suggest a credential, and those that
-  ``remember`` was given,
-* the login and the query of a URL, and
-* a value that follows such a name, as in ``password=...``, ``--api-token ...`` or ``Bearer ...``.
+* what its place in the text gives away: the login and the query of a URL, the path of a webhook, a token with a known
+  prefix, and a value that follows a credential's name, as in ``password=...`` (see ``credential_names``), and
+* every other occurrence of what these rules find in this process's environment and arguments, and of the values that
+  ``remember`` was given.
 
-Paths are kept. A crashing worker imports this module, so it needs only the standard library.
+Paths are kept. A crashing worker imports this module, so it needs only the standard library. Libraries for this job
+either scan source files (detect-secrets) or know fewer names (oslo.utils), and take over 0.1 s to import.
 """
 
 import contextlib
@@ -19,30 +20,39 @@ import sys
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Iterator
 
-MIN_CHARS = 8
-"""A shorter value is not searched for, because it would also occur by chance."""
+from lmres.system import credential_names
+from lmres.system.credential_names import MIN_CHARS
+
+MIN_WORD_CHARS = 4
+"""A known credential below ``MIN_CHARS`` is removed only as a whole word. One below this length is not searched for."""
 REDACTED = "[redacted]"
 _MAX_REMEMBERED = 1024
 _CUT_MARGIN_CHARS = 4096
-_CREDENTIAL_NAME = re.compile(
-    r"(?<![a-z])(token|secrets?|pass(word|wd|phrase)s?|credentials?|auth|authorization|cookies?|connection_string"
-    r"|(api|access|secret|private|license|account|subscription)[-_]?keys?)(?![a-z])"
-)
-_CAMEL_CASE = re.compile(r"(?<=[a-z])(?=[A-Z])")
-_URL_LOGIN = re.compile(r"(?<=://)[^/\s]+(?=@)")
+_MIN_TOKEN_CHARS = 16
+
+# A password may contain a slash, so the login ends at the last "@".
+_URL_LOGIN = re.compile(r"(?<=://)(?:[^/\s:]{0,256}:[^\s'\"]{0,4096}|[^/\s]+)(?=@)")
 _URL_WITH_LOGIN_OR_QUERY = re.compile(r"://\S*[@?]")
 _QUERY = re.compile(r"(?<=\?)[\w.%-]+=[^\s'\"]*")  # also without a scheme, as urllib3 quotes a URL
-_BEARER = re.compile(r"(?i)(?<=\bbearer )[^\s'\"]+")
-_NAME = re.compile(r"(?<![\w-])([\w-]{3,64})(?:['\"]?: |['\"]:| = |(?P<equals>=))(?:b?['\"])?(?:Basic |[Tt]oken )?")
-_OPTION = re.compile(r"(?<![\w-])--([\w-]{3,64})(?: |['\"], ['\"])(?!-)")  # also as ``subprocess`` quotes a command
-_VALUE = re.compile(r"[^\s'\",;&)\]}]+")
+_WEBHOOK = re.compile(r"https?://(?:[^\s'\"]{0,256}?(?:[./-]|web))?(?:web)?hooks?(?:b2)?(?:[.:][^/\s]*)?/([^\s'\"?]+)")
+_TOKENS = (
+    re.compile(r"(?i)\bbearer ([^\s'\"]+)"),
+    re.compile(r"\b((?:hf_|gh[opsu]_)[A-Za-z0-9]{30,}|(?:github_pat_|glpat-|sk-|xox[abp]-)[\w-]{20,})"),
+    re.compile(r"\b(A[KS]IA[A-Z0-9]{16}|AIza[\w-]{35}|eyJ[\w-]{8,256}\.eyJ[\w-]+\.[\w-]*)"),
+    re.compile(r"PRIVATE KEY-----\s*((?:[\w+/=\\]+\s*)+)"),
+)
+_NAME = re.compile(
+    r"(?<![\w-])([\w-]{2,64})(?:(?P<assigns>\\?['\"]: ?|=)|: | = )(?:b?\\?(?P<quote>['\"]))?"
+    r"(?:Basic |[Tt]oken |Bearer )?"
+)
+_OPTION = re.compile(  # also as ``subprocess`` quotes a command
+    r"(?<![\w-])--([\w.-]{2,64})(?P<assigns> |['\"], )(?P<quote>['\"])?(?!-)"
+)
+_VALUES = {None: re.compile(r"[^\s'\",;&)\]}]+"), "'": re.compile(r"[^'\n]+"), '"': re.compile(r'[^"\n]+')}
+"""Matches a value, by the quote that precedes it."""
 _remembered = deque[str](maxlen=_MAX_REMEMBERED)
 
-
-@functools.lru_cache(maxsize=4096)
-def suggests_credential(name: str) -> bool:
-    """Return whether the name of a variable, a key or a location suggests that its value is a credential."""
-    return _CREDENTIAL_NAME.search(_CAMEL_CASE.sub("_", name).lower()) is not None
+suggests_credential = functools.lru_cache(maxsize=4096)(credential_names.suggests_credential)
 
 
 class PathRecognizer:
@@ -63,18 +73,39 @@ class PathRecognizer:
         return first in self._entries[folder]
 
 
-def environment_credentials() -> Iterator[str]:
-    """Yield the values of the environment variables whose names suggest a credential."""
-    return (value for name, value in os.environ.copy().items() if suggests_credential(name) or name.endswith("_KEY"))
-
-
-def _argument_credentials() -> Iterator[str]:
-    """Yield the values of ``--NAME VALUE`` and ``NAME=VALUE`` on the command line, if the name suggests one."""
+def job_credentials() -> set[str]:
+    """Return the credentials in this process's environment and arguments. Some may be paths."""
+    settings = list(os.environ.copy().items())
     arguments = [argument for argument in sys.argv if isinstance(argument, str)]
-    for argument, following in zip(arguments, [*arguments[1:], ""], strict=False):
+    for previous, argument in zip(["", *arguments], arguments, strict=False):
+        is_option_value = previous.startswith("-") and "=" not in previous and not argument.startswith("--")
+        settings.append((previous if is_option_value else "", argument))
         name, equals, value = argument.partition("=")
-        if suggests_credential(name) and (equals or (name.startswith("-") and not following.startswith("-"))):
-            yield value if equals else following
+        if equals:
+            settings.append((name, value))
+    return {credential for name, value in settings for credential in credentials_of_setting(name, value)}
+
+
+@functools.lru_cache(maxsize=4096)
+def credentials_of_setting(name: str, value: str) -> frozenset[str]:
+    """Return a value if it is a credential, and the credentials within it, which a program may print separately."""
+    found = {value[start:end] for start, end in _find_values(value)}
+    for login in _URL_LOGIN.findall(value):
+        user, _, password = login.partition(":")
+        found.add(password)
+        if len(user) >= _MIN_TOKEN_CHARS and not password:
+            found.add(user)
+    if credential_names.is_credential(name, value):
+        found.add(value)
+    return frozenset(part for credential in found for part in _with_parts(credential) if part)
+
+
+def _with_parts(credential: str) -> list[str]:
+    """Return a credential, with its long lines if it has several, and with the last segment if it is a URL's path."""
+    parts = [line.strip() for line in credential.splitlines()]
+    if "/" in credential and not credential.startswith(("/", ".", "~")):
+        parts.append(credential.partition("?")[0].rstrip("/").rpartition("/")[2])
+    return [credential, *(part for part in parts if len(part) >= _MIN_TOKEN_CHARS)]
 
 
 def remember(credentials: Iterable[str]) -> None:
@@ -88,8 +119,21 @@ def remembered() -> list[str]:
 
 def known_credentials() -> set[str]:
     """Return the values that ``redact`` searches for, unless they are paths."""
-    values = {*environment_credentials(), *_argument_credentials(), *remembered()}
-    return {value for value in values if len(value) >= MIN_CHARS}
+    values = {*job_credentials(), *remembered()}
+    return {spelling for value in values if len(value) >= MIN_WORD_CHARS for spelling in _spellings(value)}
+
+
+@functools.lru_cache(maxsize=2 * _MAX_REMEMBERED)
+def _spellings(value: str) -> frozenset[str]:
+    """Return a value as it is, and as a URL, ``repr``, JSON and a shell's trace write it."""
+    if re.fullmatch(r"[\w.-]+", value, re.ASCII):
+        return frozenset({value})
+    import json  # most credentials need neither import
+    from urllib.parse import quote, unquote
+
+    in_urls = [quote(value, safe=safe, errors="replace") for safe in ("", "/")]
+    escaped = [repr(value)[1:-1], json.dumps(value)[1:-1], value.replace("'", "'\\''")]
+    return frozenset(text for text in (value, unquote(value), *in_urls, *escaped) if len(text) >= MIN_WORD_CHARS)
 
 
 def must_not_be_shown(name: str, value: object) -> bool:
@@ -116,17 +160,22 @@ def redact(text: str) -> str:
     paths = PathRecognizer()
     for value in sorted(known_credentials(), key=len, reverse=True):
         if value in text and not paths.is_path(value):
-            text = text.replace(value, REDACTED)
-    for pattern in (_URL_LOGIN, _QUERY, _BEARER):
+            if len(value) >= MIN_CHARS:
+                text = text.replace(value, REDACTED)
+            else:
+                text = re.sub(rf"(?<!\w){re.escape(value)}(?!\w)", REDACTED, text)
+    for pattern in (_URL_LOGIN, _QUERY):
         text = pattern.sub(REDACTED, text)
 
-    for pattern in (_NAME, _OPTION):
-        for name in reversed(list(pattern.finditer(text))):
-            value_match = _VALUE.match(text, name.end())
-            is_assigned = name.lastgroup == "equals"
-            if value_match is not None and _is_credential(name[1], value_match[0], paths, is_assigned=is_assigned):
-                text = text[: name.end()] + REDACTED + text[value_match.end() :]
-    return text
+    pieces = []
+    position = 0
+    for start, end in sorted(_find_values(text)):
+        if start < position:  # two rules have found the same value
+            position = max(position, end)
+        elif not text.startswith(REDACTED, start) and not paths.is_path(text[start:end]):
+            pieces += [text[position:start], REDACTED]
+            position = end
+    return "".join(pieces) + text[position:]
 
 
 def redact_json(value: object, redact_text: Callable[[str], str], *, with_keys: bool) -> object:
@@ -148,13 +197,14 @@ def redact_json(value: object, redact_text: Callable[[str], str], *, with_keys: 
     return value
 
 
-def _is_credential(name: str, value: str, paths: PathRecognizer, *, is_assigned: bool) -> bool:
-    """Return whether a value that follows a name is a credential. In prose, a colon often precedes a plain word."""
-    is_named = suggests_credential(name) or name.lower().rpartition("-")[2] in ("sig", "signature")
-    if (
-        not is_named
-        or name.lower().replace("-", "_").endswith(("_file", "_path", "_id"))
-        or value.startswith(REDACTED[:-1])
-    ):
-        return False
-    return (is_assigned or (len(value) >= MIN_CHARS and not value.isalpha())) and not paths.is_path(value)
+def _find_values(text: str) -> Iterator[tuple[int, int]]:
+    """Yield the start and the end of each value that has a credential's form, or follows a credential's name."""
+    for pattern in (_WEBHOOK, *_TOKENS):
+        yield from (match.span(1) for match in pattern.finditer(text))
+    for name in (*_NAME.finditer(text), *_OPTION.finditer(text)):
+        value = _VALUES[name["quote"]].match(text, name.end(), name.end() + _CUT_MARGIN_CHARS)
+        if value is None or not credential_names.is_credential(name[1], value[0]):
+            continue
+        # In prose, a colon often precedes a plain word.
+        if name["assigns"] or (len(value[0]) >= MIN_CHARS and not value[0].isalpha()):
+            yield value.span()

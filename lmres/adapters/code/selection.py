@@ -8,12 +8,12 @@ from io import FileIO
 
 from lmres.link.code import CONFIG_SUFFIXES, MAX_FILE_BYTES, is_in_config_folder, is_named_config, named_endings
 from lmres.link.modules import InstallLocations
+from lmres.system.credential_names import suggests_credential
 
 _FOREIGN_PARTS = ("/site-packages/", "/dist-packages/", "/torchinductor_", "/transformers_modules/")
 _SYSTEM_PREFIXES = ("/proc/", "/sys/", "/dev/", "/etc/", "/run/", "/var/run/", "/usr/share/", "/usr/lib/")
 _CACHE_VARIABLES = ("TORCHINDUCTOR_CACHE_DIR", "TRITON_CACHE_DIR", "TORCH_EXTENSIONS_DIR", "HF_HOME", "XDG_CACHE_HOME")
 _STATE_WORDS = frozenset({"latest", "last", "state", "status", "progress", "metadata", "manifest", "index"})
-_CREDENTIAL_WORDS = frozenset({"token", "credential", "credentials", "creds", "secret", "secrets"})
 _DATA_SUFFIXES = (".pt", ".pth", ".ckpt", ".safetensors", ".bin", ".distcp", ".npy", ".npz", ".arrow", ".parquet")
 _MAX_ENTRIES = 1000
 _LARGE_FOLDER_ENTRIES = 100
@@ -125,6 +125,6 @@ def is_state_or_credential(path: str) -> bool:
         return False
 
     words = stem.replace("-", "_").replace(".", "_").split("_")
-    if stem in _STATE_WORDS or stem in _CREDENTIAL_WORDS:
+    if suffix == ".json" and words[0] in ("latest", "last"):
         return True
-    return suffix == ".json" and (words[0] in ("latest", "last") or words[-1] in _STATE_WORDS | _CREDENTIAL_WORDS)
+    return (suffix == ".json" or len(words) == 1) and (words[-1] in _STATE_WORDS or suggests_credential(words[-1]))

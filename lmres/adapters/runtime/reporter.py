@@ -184,3 +184,13 @@ def report_modules(session: WorkerSession) -> None:
         session.send(messages.ImportedModules(pack(names)))
     except Exception as error:
         write_log_line(f"lmres: failed to report the imported modules to the agent; restarts may be slower: {error!r}")
+
+
+def mark_credentials(session: WorkerSession) -> None:
+    """Let ``lmres report`` recognize credentials that only the worker has, as from a wrapper. Never raises."""
+    from lmres.system.credential_marks import write_marks
+
+    try:
+        write_marks(session.environment["LMRES_STATE_DIR"])
+    except Exception as error:
+        write_log_line(f"lmres: failed to mark this worker's credentials, so lmres report may show them: {error!r}")

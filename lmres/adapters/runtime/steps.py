@@ -22,7 +22,7 @@ from lmres.adapters.interpose import compiled_steps, patches, table
 from lmres.adapters.interpose.imports import remove_finder
 from lmres.adapters.runtime import cuda_graphs, step_hooks
 from lmres.adapters.runtime.agent_link import WorkerSession
-from lmres.adapters.runtime.reporter import report_modules
+from lmres.adapters.runtime.reporter import mark_credentials, report_modules
 from lmres.link.files import files_open_for_writing, path_checksum
 from lmres.link.messages import FilesKeptOpen, FirstStep
 from lmres.link.page import (
@@ -176,6 +176,7 @@ class StepCounter:
         if self._steps_in_process == 1:
             FIRST_STEP_TIME.pack_into(session.page, FIRST_STEP_TIME_OFFSET, now_ns)
             session.send(FirstStep(step))
+            mark_credentials(session)
         elif (
             self._steps_in_process == 2 and session.import_order in sys.meta_path
         ):  # report only now, because a program that calls exec must not be warm-started

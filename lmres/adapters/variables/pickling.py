@@ -29,7 +29,8 @@ from lmres.adapters.variables import data_classes, names, resources, views
 from lmres.adapters.variables.names import label_of
 from lmres.adapters.variables.nodes import NUMBERS, Kind
 from lmres.errors import LmresError
-from lmres.system.credentials import MIN_CHARS, suggests_credential
+from lmres.system.credential_names import MIN_CHARS
+from lmres.system.credentials import suggests_credential
 from lmres.system.warning_filters import ignore_warnings
 
 PROTOCOL = 5

@@ -3,8 +3,8 @@
 1. A string is withheld from its *owner*: the object or the variables that held it at the end of the setup. The loop's
    own strings, and its copies elsewhere, are loop state, which no setup would create again.
 2. Paths are stored, because a resume must find the earlier outputs. So are strings shorter than ``MIN_CHARS``.
-3. If the name of a location or an environment variable suggests a credential, its value is withheld even if it is
-   short. From ``MIN_CHARS`` on, it is also withheld from loop state, and from within longer strings.
+3. If the name of a location, an environment variable or an argument suggests a credential, its value is withheld even
+   if it is short. From ``MIN_CHARS`` on, it is also withheld from loop state, and from within longer strings.
 4. A credential that the loop has assigned to such a name is treated in the same way, but its placeholder holds the
    encrypted value (``loop_credentials``).
 
@@ -27,7 +27,8 @@ from lmres.adapters.variables.withheld import (
     sealed_placeholder_of,
 )
 from lmres.system import credentials
-from lmres.system.credentials import MIN_CHARS, PathRecognizer, suggests_credential
+from lmres.system.credential_names import MIN_CHARS, is_credential
+from lmres.system.credentials import PathRecognizer, suggests_credential
 
 _Placeholders: TypeAlias = dict[str, str]
 """Maps strings to their placeholders (see ``withheld``)."""
@@ -198,15 +199,15 @@ class _Credentials:
 
 
 def _named_credentials(baseline: Graph) -> Iterator[str]:
-    """Yield the strings under a name that suggests a credential, in the environment and in a baseline."""
-    yield from credentials.environment_credentials()
+    """Yield the strings under a name that suggests a credential, in the job's settings and in a baseline."""
+    yield from credentials.job_credentials()
     for node in baseline:
         loop_variables = _loop_variables(node)
         attributes = zip(node.names, node.values, strict=True)
         entries = zip(node.keys or (), node.items, strict=False)
         for name, part in (*attributes, *entries):
             if type(name) is str and name not in loop_variables and suggests_credential(name):
-                yield from _texts_of_part(baseline, part)
+                yield from (text for text in _texts_of_part(baseline, part) if is_credential(name, text))
 
 
 def _texts_of_part(baseline: Graph, part: Part) -> Iterator[str]:

@@ -18,6 +18,7 @@ from typing import Any
 
 from lmres.adapters.variables import loop_credentials, nodes
 from lmres.adapters.variables.nodes import MEMBER_PREFIXES, STREAM_FIELD, Graph, GraphNode, Kind, RecordList
+from lmres.system.credentials import job_credentials
 
 MAX_KEY_WORDS = 6
 _MARK = "\0withheld "
@@ -78,8 +79,8 @@ def has_placeholders(graph: Graph) -> bool:
 
 
 def strings_in(graph: Graph) -> set[str]:
-    """Return the strings and bytes of a live graph, and the values of the environment variables."""
-    found = set(os.environ.values())
+    """Return the strings and bytes of a live graph, the values of the environment, and the job's credentials."""
+    found = {*os.environ.values(), *job_credentials()}
     for node in graph:
         found.update(part for part in (*node.values, *node.items, *(node.keys or ())) if type(part) is str)
         if node.kind is Kind.VALUE and node.label == "bytes":

@@ -21,6 +21,7 @@ from lmres.rendezvous.protocol.plan import Plan, sanitize_text
 from lmres.rendezvous.protocol.records import Finished, RunKeys
 from lmres.rendezvous.protocol.view import StoreView
 from lmres.store.api import ROOT, Get, Op, Put, Range, Store, Txn, TxnResult
+from lmres.system.credentials import redact
 from lmres.system.formatting import pluralize
 
 log = logging.getLogger("lmres")
@@ -197,7 +198,8 @@ class LaunchCheck:
         with_digests = zip(self._arguments, local.arguments, strict=True)
         local_only = [argument for argument, digest in with_digests if digest not in remote.arguments]
         if local_only:
-            differences.append(f"the argument {local_only[0]!r:.100} is not in the command of {remote.node_id}")
+            argument = redact(repr(local_only[0]))
+            differences.append(f"the argument {argument:.100} is not in the command of {remote.node_id}")
         elif local.arguments != remote.arguments:
             differences.append(f"the command of {remote.node_id} has different arguments")
         return (

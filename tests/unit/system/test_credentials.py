@@ -28,6 +28,14 @@ TOKEN = "made-up-0123456789"
         "AccountName=me;AccountKey={};",
         "python train.py --api-token {} --lr 0.1",
         "Command '['fetch', '--password', '{}']' returned non-zero exit status 1",
+        "+ env PGPASSWORD={} psql",
+        "+ env MYSQL_PWD={} mysql",
+        "python train.py --wandb-key {}",
+        "python train.py --any-service-key={}",
+        "cannot post to https://hooks.slack.com/services/T0/B0/{}",
+        "cannot post to https://chat.invalid:8065/api/webhooks/1/{}",
+        "cannot connect to postgres://trainer:{0}/{0}@db.invalid/runs",
+        "Namespace(password='two words, {}')",
     ],
 )
 def test_a_credential_is_recognized_by_its_place(text):
@@ -52,6 +60,28 @@ def test_a_known_credential_is_removed_anywhere(monkeypatch, source):
 
 
 @pytest.mark.parametrize(
+    ("name", "value", "printed"),
+    [
+        ("PGPASSWORD", "hunter2", "hunter2"),
+        ("PASSWORD_PROD", "sunshinecoast", "sunshinecoast"),
+        ("MYSQL_PWD", "p@ss w/rd", "p%40ss%20w%2Frd"),
+        ("DB_PASS", "back\\slash\u00e9", "back\\\\slash\\u00e9"),
+        ("DATABASE_URL", "postgres://trainer:open%21/sesame@db.invalid/runs", "open!/sesame"),
+        ("EXTRA_HEADERS", f"Authorization: Bearer {TOKEN}", TOKEN),
+        ("ALERTS", f"https://hooks.slack.com/services/T0/B0/{TOKEN}", TOKEN),
+        ("DEPLOY_PRIVATE_KEY", f"first line\n{TOKEN}\nlast line", TOKEN),
+    ],
+)
+@pytest.mark.parametrize("source", ["environment", "option"])
+def test_a_credential_of_the_job_is_removed_in_each_spelling(monkeypatch, source, name, value, printed):
+    if source == "environment":
+        monkeypatch.setenv(name, value)
+    else:
+        monkeypatch.setattr("sys.argv", ["train.py", f"--{name.lower().replace('_', '-')}", value])
+    assert redact(f"refused <{printed}> for hunter22") == "refused <[redacted]> for hunter22"
+
+
+@pytest.mark.parametrize(
     "text",
     [
         "CUDA error: device-side assert triggered",
@@ -59,11 +89,20 @@ def test_a_known_credential_is_removed_anywhere(monkeypatch, source):
         "step 7: loss=2.31 tokens=40960 pad_token_id=50256 token: 17",
         "secret_file=FILE, or credentials: /etc/lmres-secret",
         "train.py --use-auth-token --lr-decay 0.000001 --pad-token eos --token-file tokens-v2.txt",
+        "train.py --tokenizer meta-llama/Llama-3.1-8B --max-tokens 512 --token-budget 1000000000",
+        "train.py --text-key input_ids --key-column user-id --reward-key val/score --pad-token <|endoftext|>",
+        "Namespace(hf_token=None, use_auth_token=True, eos_token='</s>', sort_key='created-at')",
+        "key = self.k_proj(hidden_states); sorted(rows, key=lambda row: row[0]); attend(key=key_states)",
+        "Missing key: model.layers.0.self_attn.q_proj.weight",
+        "PWD=/no/such/folder TOKENIZERS_PARALLELISM=false per_token_loss=2.3456789",
+        "see https://pytorch.org/docs/stable/notes/autograd.html#backward-hooks-execution",
         "Did you mean? Try s3://bucket/key or user@host",
     ],
 )
 def test_ordinary_text_is_kept(monkeypatch, text):
     monkeypatch.setenv("GOOGLE_APPLICATION_CREDENTIALS", "/etc/lmres-secret")
+    monkeypatch.setenv("TEXT_KEY", "input_ids")
+    monkeypatch.setattr("sys.argv", text.split() if text.startswith("train.py") else [])
     assert redact(text) == text
 
 
