@@ -14,7 +14,7 @@ MIN_CHARS = 8
 
 _ENDINGS = (
     *("password", "passwords", "passwd", "pwd", "passphrase", "secret", "secrets", "token", "credential"),
-    *("credentials", "creds", "authorization", "cookie", "cookies", "webhook", "connectionstring"),
+    *("credentials", "creds", "authorization", "cookie", "cookies", "webhook", "connectionstring", "sshpass"),
 )
 """These also count at the end of a longer word, as in ``PGPASSWORD``."""
 _KEY_KINDS = (
@@ -22,7 +22,7 @@ _KEY_KINDS = (
     *("encryption", "signing", "wandb", "comet", "neptune", "openai", "hf"),
 )
 _CREDENTIAL_ENDINGS = (*_ENDINGS, *(kind + key for kind in _KEY_KINDS for key in ("key", "keys")))
-_AMBIGUOUS_WORDS = frozenset({"key", "pass", "pw", "pat", "sig", "signature", "sas", "jwt", "bearer", "dsn"})
+_AMBIGUOUS_WORDS = frozenset({"pw", "pat", "sig", "signature", "sas", "jwt", "bearer", "dsn", "headers"})
 _STEMS = ("pass", "pwd", "secret", "token", "cred", "auth", "cookie", "webhook", "connection", "key")
 _DATA_WORDS = frozenset(
     {"pad", "eos", "bos", "unk", "sep", "cls", "mask", "special", "start", "end", "stop", "next", "per", "text"}
@@ -60,8 +60,8 @@ def is_credential(name: str, value: str) -> bool:
         return True
     if len(value) >= MIN_CHARS and words[-1] != "id" and any(word.endswith(("password", "secret")) for word in words):
         return True
-    is_possible = suggests_credential(name) or not _AMBIGUOUS_WORDS.isdisjoint(words)
-    return is_possible and not _reads_as_setting(value)
+    is_ambiguous = any(word in _AMBIGUOUS_WORDS or word.endswith(("key", "pass")) for word in words)
+    return (is_ambiguous or suggests_credential(name)) and not _reads_as_setting(value)
 
 
 def _words(name: str) -> list[str]:

@@ -3,8 +3,7 @@
 ``redact`` is the one filter for the text that leaves a worker: its messages to the agent, its traceback, and the lines
 of its output that lmres quotes. It removes
 
-* what its place in the text gives away: the login and the query of a URL, the path of a webhook, a token with a known
-  prefix, and a value that follows a credential's name, as in ``password=...`` (see ``credential_names``), and
+* the login and the query of a URL, and what ``credential_forms`` finds, such as ``password=...``, and
 * every other occurrence of what these rules find in this process's environment and arguments, and of the values that
   ``remember`` was given.
 
@@ -18,9 +17,10 @@ import os
 import re
 import sys
 from collections import deque
-from collections.abc import Callable, Collection, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable
 
 from lmres.system import credential_names
+from lmres.system.credential_forms import MIN_TOKEN_CHARS, URL_LOGIN, URL_QUERY, find_credentials, random_tokens
 from lmres.system.credential_names import MIN_CHARS
 
 MIN_WORD_CHARS = 4
@@ -28,28 +28,7 @@ MIN_WORD_CHARS = 4
 REDACTED = "[redacted]"
 _MAX_REMEMBERED = 1024
 _CUT_MARGIN_CHARS = 4096
-_MIN_TOKEN_CHARS = 16
-
-# A password may contain a slash, so the login ends at the last "@".
-_URL_LOGIN = re.compile(r"(?<=://)(?:[^/\s:]{0,256}:[^\s'\"]{0,4096}|[^/\s]+)(?=@)")
 _URL_WITH_LOGIN_OR_QUERY = re.compile(r"://\S*[@?]")
-_QUERY = re.compile(r"(?<=\?)[\w.%-]+=[^\s'\"]*")  # also without a scheme, as urllib3 quotes a URL
-_WEBHOOK = re.compile(r"https?://(?:[^\s'\"]{0,256}?(?:[./-]|web))?(?:web)?hooks?(?:b2)?(?:[.:][^/\s]*)?/([^\s'\"?]+)")
-_TOKENS = (
-    re.compile(r"(?i)\bbearer ([^\s'\"]+)"),
-    re.compile(r"\b((?:hf_|gh[opsu]_)[A-Za-z0-9]{30,}|(?:github_pat_|glpat-|sk-|xox[abp]-)[\w-]{20,})"),
-    re.compile(r"\b(A[KS]IA[A-Z0-9]{16}|AIza[\w-]{35}|eyJ[\w-]{8,256}\.eyJ[\w-]+\.[\w-]*)"),
-    re.compile(r"PRIVATE KEY-----\s*((?:[\w+/=\\]+\s*)+)"),
-)
-_NAME = re.compile(
-    r"(?<![\w-])([\w-]{2,64})(?:(?P<assigns>\\?['\"]: ?|=)|: | = )(?:b?\\?(?P<quote>['\"]))?"
-    r"(?:Basic |[Tt]oken |Bearer )?"
-)
-_OPTION = re.compile(  # also as ``subprocess`` quotes a command
-    r"(?<![\w-])--([\w.-]{2,64})(?P<assigns> |['\"], )(?P<quote>['\"])?(?!-)"
-)
-_VALUES = {None: re.compile(r"[^\s'\",;&)\]}]+"), "'": re.compile(r"[^'\n]+"), '"': re.compile(r'[^"\n]+')}
-"""Matches a value, by the quote that precedes it."""
 _remembered = deque[str](maxlen=_MAX_REMEMBERED)
 
 suggests_credential = functools.lru_cache(maxsize=4096)(credential_names.suggests_credential)
@@ -79,7 +58,7 @@ def job_credentials() -> set[str]:
     arguments = [argument for argument in sys.argv if isinstance(argument, str)]
     for previous, argument in zip(["", *arguments], arguments, strict=False):
         is_option_value = previous.startswith("-") and "=" not in previous and not argument.startswith("--")
-        settings.append((previous if is_option_value else "", argument))
+        settings += [(previous if is_option_value else "", argument), ("", f"{previous} {argument}")]
         name, equals, value = argument.partition("=")
         if equals:
             settings.append((name, value))
@@ -89,23 +68,26 @@ def job_credentials() -> set[str]:
 @functools.lru_cache(maxsize=4096)
 def credentials_of_setting(name: str, value: str) -> frozenset[str]:
     """Return a value if it is a credential, and the credentials within it, which a program may print separately."""
-    found = {value[start:end] for start, end in _find_values(value)}
-    for login in _URL_LOGIN.findall(value):
-        user, _, password = login.partition(":")
+    found = {value[start:end] for start, end in find_credentials(value)}
+    for url_login in URL_LOGIN.findall(value):
+        user, _, password = url_login.partition(":")
         found.add(password)
-        if len(user) >= _MIN_TOKEN_CHARS and not password:
+        if len(user) >= MIN_TOKEN_CHARS and not password:
             found.add(user)
     if credential_names.is_credential(name, value):
         found.add(value)
+        if login := re.fullmatch(r"[\w.@-]+:([^/\s]\S*)", value):  # USER:PASSWORD
+            found.add(login[1])
     return frozenset(part for credential in found for part in _with_parts(credential) if part)
 
 
 def _with_parts(credential: str) -> list[str]:
-    """Return a credential, with its long lines if it has several, and with the last segment if it is a URL's path."""
-    parts = [line.strip() for line in credential.splitlines()]
-    if "/" in credential and not credential.startswith(("/", ".", "~")):
-        parts.append(credential.partition("?")[0].rstrip("/").rpartition("/")[2])
-    return [credential, *(part for part in parts if len(part) >= _MIN_TOKEN_CHARS)]
+    """Return a credential, its long lines, the tokens in it, and its last segment if it is a URL or a URL's path."""
+    if credential.startswith(("/", ".", "~")):
+        return [credential]
+    parts = [*map(str.strip, credential.splitlines()), *random_tokens(credential)]
+    parts.append(credential.partition("?")[0].rstrip("/").rpartition("/")[2])
+    return [credential, *(part for part in parts if len(part) >= MIN_TOKEN_CHARS)]
 
 
 def remember(credentials: Iterable[str]) -> None:
@@ -164,12 +146,12 @@ def redact(text: str) -> str:
                 text = text.replace(value, REDACTED)
             else:
                 text = re.sub(rf"(?<!\w){re.escape(value)}(?!\w)", REDACTED, text)
-    for pattern in (_URL_LOGIN, _QUERY):
+    for pattern in (URL_LOGIN, URL_QUERY):
         text = pattern.sub(REDACTED, text)
 
     pieces = []
     position = 0
-    for start, end in sorted(_find_values(text)):
+    for start, end in sorted(find_credentials(text)):
         if start < position:  # two rules have found the same value
             position = max(position, end)
         elif not text.startswith(REDACTED, start) and not paths.is_path(text[start:end]):
@@ -195,16 +177,3 @@ def redact_json(value: object, redact_text: Callable[[str], str], *, with_keys: 
     if isinstance(value, (list, tuple)):
         return [redact_json(item, redact_text, with_keys=with_keys) for item in value]
     return value
-
-
-def _find_values(text: str) -> Iterator[tuple[int, int]]:
-    """Yield the start and the end of each value that has a credential's form, or follows a credential's name."""
-    for pattern in (_WEBHOOK, *_TOKENS):
-        yield from (match.span(1) for match in pattern.finditer(text))
-    for name in (*_NAME.finditer(text), *_OPTION.finditer(text)):
-        value = _VALUES[name["quote"]].match(text, name.end(), name.end() + _CUT_MARGIN_CHARS)
-        if value is None or not credential_names.is_credential(name[1], value[0]):
-            continue
-        # In prose, a colon often precedes a plain word.
-        if name["assigns"] or (len(value[0]) >= MIN_CHARS and not value[0].isalpha()):
-            yield value.span()

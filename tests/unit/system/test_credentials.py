@@ -10,6 +10,7 @@ from lmres.link.messages import Crashed, UserSaveStarted
 from lmres.rendezvous.workers.output import last_lines
 from lmres.rendezvous.workers.wrapped import short_command_line
 from lmres.system.credentials import redact, remember
+from tests.support.credential_forms import FORMS, HARMLESS
 
 TOKEN = "made-up-0123456789"
 
@@ -35,6 +36,12 @@ TOKEN = "made-up-0123456789"
         "cannot post to https://hooks.slack.com/services/T0/B0/{}",
         "cannot post to https://chat.invalid:8065/api/webhooks/1/{}",
         "cannot connect to postgres://trainer:{0}/{0}@db.invalid/runs",
+        "<server><password>{}</password></server>",
+        "+ openssl enc -pass pass:{}",
+        "+ redis-cli -h cache -a {} ping",
+        "CREATE USER me IDENTIFIED BY '{}'",
+        "+ smbclient -U me%{} //host/share",
+        "+ wandb login {}a1b2c3d4",
         "Namespace(password='two words, {}')",
     ],
 )
@@ -67,6 +74,7 @@ def test_a_known_credential_is_removed_anywhere(monkeypatch, source):
         ("MYSQL_PWD", "p@ss w/rd", "p%40ss%20w%2Frd"),
         ("DB_PASS", "back\\slash\u00e9", "back\\\\slash\\u00e9"),
         ("DATABASE_URL", "postgres://trainer:open%21/sesame@db.invalid/runs", "open!/sesame"),
+        ("REGISTRY_CREDS", "me:Winter2031!", "Winter2031!"),
         ("EXTRA_HEADERS", f"Authorization: Bearer {TOKEN}", TOKEN),
         ("ALERTS", f"https://hooks.slack.com/services/T0/B0/{TOKEN}", TOKEN),
         ("DEPLOY_PRIVATE_KEY", f"first line\n{TOKEN}\nlast line", TOKEN),
@@ -103,6 +111,24 @@ def test_ordinary_text_is_kept(monkeypatch, text):
     monkeypatch.setenv("GOOGLE_APPLICATION_CREDENTIALS", "/etc/lmres-secret")
     monkeypatch.setenv("TEXT_KEY", "input_ids")
     monkeypatch.setattr("sys.argv", text.split() if text.startswith("train.py") else [])
+    assert redact(text) == text
+
+
+@pytest.mark.parametrize("form", FORMS, ids=lambda form: form.tool)
+def test_the_credential_of_a_real_tool_is_removed(monkeypatch, form):
+    """If the job has the credential as a setting, the program may also print it without its context."""
+    if form.name.startswith("--"):
+        monkeypatch.setattr("sys.argv", ["train.py", form.name, form.value])
+    elif form.name:
+        monkeypatch.setenv(form.name, form.value)
+    assert form.secret not in redact(f"{form.value}\nrefused {form.secret if form.name else ''}")
+
+
+@pytest.mark.parametrize("name", HARMLESS)
+def test_a_harmless_setting_stays_readable(monkeypatch, name):
+    monkeypatch.setenv(name.strip("-").upper().replace("-", "_"), HARMLESS[name])
+    monkeypatch.setattr("sys.argv", ["train.py", name, HARMLESS[name]])
+    text = f"{name} {HARMLESS[name]} {name}={HARMLESS[name]}"
     assert redact(text) == text
 
 
