@@ -241,18 +241,22 @@ def connect_any(
     raise StoreUnavailable(f"no connection within {deadline.timeout_ms} ms ({details})")
 
 
-def probe_hosts(endpoints: Sequence[tuple[str, int]], timeout_ms: int) -> list[bool]:
+def probe_hosts(endpoints: Sequence[tuple[str, int]], timeout_ms: int, *, must_listen: bool = False) -> list[bool]:
     """Return, for each endpoint, whether its host responds to a TCP connection attempt within the timeout.
 
-    The kernel responds even if no process is listening on the port, or if that process is frozen.
+    The kernel responds even if no process is listening on the port, or if that process is frozen. With
+    ``must_listen``, a refused connection does not count.
     """
     deadline = Deadline(timeout_ms)
     never_cancelled = threading.Event()
 
     def probe(host: str, port: int) -> None:
-        with contextlib.suppress(StoreRefused):
+        try:
             targets = lookup(host, port, deadline, never_cancelled)
             connect_any(targets, deadline, lambda _: None).close()
+        except StoreRefused:
+            if must_listen:
+                raise
 
     futures = [run_in_daemon_thread(partial(probe, *endpoint)) for endpoint in endpoints]
     wait(futures, max(0.0, deadline.remaining_s()))

@@ -5,7 +5,9 @@ Beside each member at an endpoint runs a *gate*: an empty ``tcp`` store that han
 connected to all gates, so that they know the run's hosts, and learn from the first decider whether a place is vacant.
 
 If neither a gate nor a member answers, the first endpoint's host creates the secret. The others do so only after a
-delay, so that the run also starts without that host.
+delay, so that the run also starts without that host. Hosts that started at different times can have their turns at
+once. A host therefore opens its gate's port first, and creates the secret only if no other gate's port is open then.
+Of two such hosts, at least one sees the other, closes its port, and asks again.
 
 A member of a killed job keeps its gate open for a while, even without a majority. An agent waits for such a gate to
 close if it refuses, and begins again if it has got its secret there.
@@ -14,6 +16,7 @@ etcd's replies cannot say whom the gates have admitted. Such a run therefore nev
 """
 
 import contextlib
+import itertools
 import socket
 import threading
 import time
@@ -40,7 +43,10 @@ from lmres.system.user_secret import keep_run_secret, renew_if_exposed
 FOUNDING_DELAY_S = 15.0
 """How long an endpoint's host waits for each host before it in the list, until it creates the secret itself."""
 LEFTOVER_TIMEOUT_S = 120.0
-"""How long a minority of the gates may refuse an agent. A member without agent and majority stops sooner."""
+"""How long a minority of the gates may refuse an agent, or a gate's port may be open without an answer.
+
+A member without agent and majority stops sooner.
+"""
 _TIMEOUT_MS = 1_000
 _REPORT_INTERVAL_S = 0.5
 _MAX_CHECKS_PER_S = 50
@@ -78,6 +84,9 @@ class Gates:
         self._refusals = RefusalTimer(self._start_s + request.timeout_s - 2 * MAX_RETRY_S, request.heartbeat_timeout_s)
         self._first_listeners: dict[int | None, socket.socket] = {}  # of the host that has created the secret, by port
         self._has_own_gate = False
+        self._patience_s = min(LEFTOVER_TIMEOUT_S, request.timeout_s - 2 * MAX_RETRY_S)
+        self._foreign_ports: set[MemberAddress] = set()  # where another program has answered instead of a gate
+        self._open_since_s: dict[MemberAddress, float] = {}
         self._stopped = threading.Event()
 
     def connect_probe(self, *, timeout_ms: int) -> None:
@@ -110,8 +119,10 @@ class Gates:
                     prove_or_ask(gate, self._request.secrets.candidates(), timeout_ms=timeout_ms)
                 except NotAdmitted as error:
                     refusals[address] = error
-                except StoreError:  # this host runs no member, or another program has the port
-                    continue
+                except StoreProtocolError:
+                    self._foreign_ports.add(address)
+                except StoreError:  # this host runs no member, or its gate does not answer yet
+                    self._foreign_ports.discard(address)
                 else:
                     if gate.access.run_secret is not None:
                         self.secret = gate.access.run_secret
@@ -120,8 +131,7 @@ class Gates:
             return False
 
         address, refusal = next(iter(refusals.items()))
-        patience_s = min(LEFTOVER_TIMEOUT_S, self._request.timeout_s - 2 * MAX_RETRY_S)
-        if len(refusals) <= len(self._addresses) // 2 and time.monotonic() - self._start_s < patience_s:
+        if len(refusals) <= len(self._addresses) // 2 and time.monotonic() - self._start_s < self._patience_s:
             raise StoreUnavailable(f"an etcd member on {address.host}, perhaps of an earlier job, refuses this host")
         raise self._refusals.error_for(refusal) from refusal
 
@@ -143,10 +153,31 @@ class Gates:
         listener = None if address is None or request.is_host is False else _listen(address)
         if address is None or listener is None:
             raise StoreUnavailable("no host of the endpoint has started its etcd member yet")
+        if (rival := self._find_starting_gate(address)) is not None:
+            listener.close()
+            raise StoreUnavailable(
+                f"port {rival.gate_port} of {rival.host} is open, but does not hand out a secret yet"
+            )
         if request.secrets.shared_file is not None:
             renew_if_exposed(Path(request.secrets.shared_file))
         self._first_listeners[address.gate_port] = listener
         self.secret = random_secret()
+
+    def _find_starting_gate(self, own: MemberAddress) -> MemberAddress | None:
+        """Return another member whose gate's port is open, so that its host may be creating the secret."""
+        others = [
+            address
+            for address in self._addresses
+            if address not in self._foreign_ports
+            and not (address.gate_port == own.gate_port and is_local_host(address.host))
+        ]
+        ports = [(address.host, address.gate_port or 0) for address in others]
+        are_open = probe_hosts(ports, _TIMEOUT_MS, must_listen=True)
+        now_s = time.monotonic()
+        self._open_since_s = {
+            address: self._open_since_s.get(address, now_s) for address in itertools.compress(others, are_open)
+        }
+        return next((each for each, since_s in self._open_since_s.items() if now_s - since_s < self._patience_s), None)
 
     def open_gate(self, address: MemberAddress) -> Gate | None:
         """Open the gate of a member, or None if it has no port for one."""
