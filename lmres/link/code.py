@@ -251,7 +251,7 @@ class CodeSettings:
 
 
 def digest_of(content: bytes) -> str:
-    return blake2b(content, digest_size=16).hexdigest()
+    return blake2b(content, digest_size=16, usedforsecurity=False).hexdigest()
 
 
 def absolute(path: str) -> str:

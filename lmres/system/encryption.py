@@ -1,21 +1,25 @@
-"""Authenticated encryption (AES-256-GCM) for connections and for single values, and a key exchange (X25519).
+"""Authenticated encryption (AES-256-GCM) for connections and for single values, and a key exchange (ECDH, P-256).
 
 Every key is derived from a ``Secret`` with HMAC-SHA256, and is used for one direction of one connection, or for one
 value. No pair of key and nonce can therefore repeat.
+
+OpenSSL's FIPS mode allows all of these algorithms. It would refuse X25519.
 """
 
 import os
 
 from cryptography.exceptions import InvalidTag
-from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey, X25519PublicKey
+from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
+from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
 from lmres.errors import RecordError
 from lmres.system.auth import Secret
 
 TAG_BYTES = 16
 """How much longer a message of a connection becomes."""
-PUBLIC_KEY_BYTES = 32
+PUBLIC_KEY_BYTES = 65
+_CURVE = ec.SECP256R1()
 _NONCE_BYTES = 12
 _SALT_BYTES = 16
 
@@ -82,13 +86,15 @@ class KeyExchange:
     """
 
     def __init__(self) -> None:
-        self._private_key = X25519PrivateKey.generate()
-        self.public_key = self._private_key.public_key().public_bytes_raw()
+        self._private_key = ec.generate_private_key(_CURVE)
+        self.public_key = self._private_key.public_key().public_bytes(Encoding.X962, PublicFormat.UncompressedPoint)
 
     def common_secret(self, peer_key: bytes) -> Secret:
         """Return the common secret, given the other end's ``public_key``. Raises RecordError if that is invalid."""
         try:
-            shared = self._private_key.exchange(X25519PublicKey.from_public_bytes(peer_key))
+            shared = self._private_key.exchange(
+                ec.ECDH(), ec.EllipticCurvePublicKey.from_encoded_point(_CURVE, peer_key)
+            )
         except ValueError as error:
             raise RecordError(f"the peer sent an invalid public key: {error}") from error
         return Secret(Secret(shared).digest(*sorted((self.public_key, peer_key))))

@@ -9,10 +9,10 @@ A *withheld* string is stored as a placeholder with its digest. The next process
 from __future__ import annotations
 
 import functools
-import hashlib
 import itertools
 import os
 import re
+from _blake2 import blake2b  # in FIPS mode, hashlib may have OpenSSL's version, which takes no parameters
 from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import Any
 
@@ -34,7 +34,7 @@ def is_withheld(value: object) -> bool:
 
 
 def placeholder_of(text: str) -> str:
-    digest = hashlib.blake2b(text.encode(errors="surrogatepass"), digest_size=16, person=b"lmres")
+    digest = blake2b(text.encode(errors="surrogatepass"), digest_size=16, person=b"lmres", usedforsecurity=False)
     return f"{_MARK}{digest.hexdigest()}\0"
 
 

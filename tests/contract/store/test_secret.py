@@ -9,6 +9,7 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
+from cryptography.hazmat.backends.openssl.backend import backend
 
 from lmres.errors import ConfigError, RecordError, StoreProtocolError, StoreUnavailable
 from lmres.store.api import Put, Range, Txn, TxnRejected
@@ -20,7 +21,7 @@ from lmres.store.tcp.host_list import HostList, write_host_list
 from lmres.store.tcp.joining import NotAdmitted, RefusalTimer, prove_or_ask
 from lmres.store.tcp.server import ClientConnection, ServerOptions, StoreServer
 from lmres.system.auth import Secret, make_secret, read_secret
-from lmres.system.encryption import SessionCipher
+from lmres.system.encryption import KeyExchange, SessionCipher
 from lmres.system.handshake import STORE, Handshake
 from lmres.system.user_secret import keep_run_secret
 from tests.contract.gemini.vault_kit import Group, capture
@@ -246,3 +247,15 @@ def test_a_vault_without_the_secret_gets_no_copies(tmp_path: Path, file: Path) -
         assert not stranger.status()["replicas"]
     finally:
         group.close()
+
+
+def test_the_secret_is_handed_out_in_fips_mode(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(backend, "_fips_enabled", True)  # cryptography then refuses what that mode does not allow
+    secret, exchange = Secret(b"the secret of a run"), KeyExchange()
+    assert wire.decode_grant(wire.encode_grant(secret, wire.ASK + exchange.public_key), exchange).key == secret.key
+
+
+@pytest.mark.parametrize("key", [b"", bytes(32), b"\x04" + bytes(64)], ids=["empty", "short", "not on the curve"])
+def test_an_invalid_public_key_gets_no_secret(key: bytes) -> None:
+    with pytest.raises(RecordError, match="invalid public key"):
+        wire.encode_grant(Secret(b"the secret of a run"), wire.ASK + key)
