@@ -21,12 +21,20 @@ export PET_MAX_RESTARTS=100 # also restart after a failure before the first snap
 if [[ ${CONTAINER_IMAGE:-} ]]; then # containers share no home, so the secret is in this directory
     [[ -s secret ]] || (umask 077 && head -c 32 /dev/urandom | base64 >secret)
     export PET_RDZV_CONF=${PET_RDZV_CONF:+$PET_RDZV_CONF,}secret_file=$PWD/secret
+    # With a name, each node unpacks the image only once. Pyxis keeps that copy, and never updates it. So jobs share a
+    # name exactly if they have the same image.
+    case $CONTAINER_IMAGE in
+        [./]*) image=$(realpath "$CONTAINER_IMAGE" && stat -Lc '%s %y' "$CONTAINER_IMAGE") ;; # a file can be rebuilt
+        *@sha256:*) image=$CONTAINER_IMAGE ;;
+        *) image="$CONTAINER_IMAGE $SLURM_JOB_ID" ;; # a registry's tag can move
+    esac
+    CONTAINER_NAME=lmres-$(sha256sum <<<"$image" | head -c 16)
 fi
 
 with_lmres() { # srun, in the image if there is one; CONTAINER_MOUNTS adds mounts such as /data:/data:ro,/logs:/logs
     local mounts=$PWD:$PWD${CONTAINER_MOUNTS:+,$CONTAINER_MOUNTS}
-    [[ ! ${CONTAINER_IMAGE:-} ]] || # with a name, each node unpacks the image only once
-        set -- --container-image="$CONTAINER_IMAGE" --container-name="lmres-$SLURM_JOB_ID" \
+    [[ ! ${CONTAINER_IMAGE:-} ]] ||
+        set -- --container-image="$CONTAINER_IMAGE" --container-name="$CONTAINER_NAME" \
             --container-mounts="$mounts" --container-workdir="$PWD" "$@"
     exec srun --overlap "$@"
 }
@@ -101,11 +109,12 @@ finish() { # decides by the exit codes of the agents; returns 0 if the run succe
 
 ENDED=$PWD/ended/$SLURM_JOB_ID/${SLURM_RESTART_COUNT:-0} # one file for each node, with the exit code of its agent
 mkdir -p "$ENDED"
+[[ ! ${CONTAINER_IMAGE:-} ]] || echo "$CONTAINER_NAME" >"${ENDED%/*}/container" # for commands such as lmres status
 if ! saved_steps >"$ENDED.started"; then
     echo "not started: lmres could not read policy.yaml (see above). Is its environment active, or CONTAINER_IMAGE set?"
     exit 1
 fi
-export STANDBYS IDLE_JOBS FIRST ENDED
+export STANDBYS IDLE_JOBS FIRST ENDED CONTAINER_NAME
 functions=$(declare -f with_lmres agent after_agent ended is_stuck saved_steps finish)
 options=(--no-kill --kill-on-bad-exit=0 --wait=0 --cpus-per-task="${SLURM_CPUS_PER_TASK:-1}")
 task='agent "$@"; after_agent'

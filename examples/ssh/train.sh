@@ -10,6 +10,7 @@ set -uo pipefail
 read -ra HOSTS <<<"${HOSTS:-host0 host1 host2}" # the last one is a standby and has the store: name a reliable one
 STANDBYS=1                                      # how many of them wait
 RUN=${RUN:-train}                               # another name starts from step 0
+IDLE_STARTS=${IDLE_STARTS:-3}                   # how many restarts in a row may end with 75 and no new saved step
 ENDPOINT=${HOSTS[${#HOSTS[@]} - 1]}:29400
 SECRET=$PWD/.lmres-$RUN-secret                  # only processes that can read it take part
 NNODES=$((${#HOSTS[@]} - STANDBYS)):${#HOSTS[@]}
@@ -26,6 +27,12 @@ agent() { # runs on each host
 secret() { # runs on one host: print the secret of the run, and make it if there is none
     [[ -e $SECRET ]] || lmres secret "$SECRET" >/dev/null
     cat "$SECRET"
+}
+
+saved_steps() { # runs on each host: print a digest of the steps in the policy's checkpoint directory
+    local directory
+    directory=$(lmres policy show policy.yaml --field=checkpoint.durable.directory)
+    { [[ ! $directory ]] || lmres checkpoints list --json -- "$directory"; } | grep '"step"' | cksum
 }
 
 follow() { # runs on each host: start the agent unless it runs, show what it prints, and return its exit code
@@ -48,20 +55,31 @@ on() { # HOST COMMAND...: run it there, in this folder, with the settings and fu
     local host=$1 script
     shift
     export RUN ENDPOINT SECRET NNODES NODE_RANK
-    script="$(declare -p PATH RUN ENDPOINT SECRET NNODES NODE_RANK); $(declare -f agent secret follow); export -f agent"
-    script+="; cd $(printf %q "$PWD") && $*"
+    script="$(declare -p PATH RUN ENDPOINT SECRET NNODES NODE_RANK); $(declare -f agent secret saved_steps follow)"
+    script+="; export -f agent; cd $(printf %q "$PWD") && $*"
     ssh -o BatchMode=yes -o ConnectTimeout=10 -o ServerAliveInterval=5 -o ServerAliveCountMax=3 "$host" \
         "exec bash -c $(printf %q "$script")" <<<"${shared:-}" # not in the command, which other users can see
 }
 
 keep() { # HOST: follow its agent, and start it again if it was lost
-    local code
+    local code saved before='' idle=0
     while
         on "$1" follow 2>&1 | sed -u "s/^/$1: /"
         code=${PIPESTATUS[0]}
         echo "$1: ended with $code"
         ((code == 75 || code > 128)) # the store was lost; the agent was killed or preempted, or ssh lost the host (255)
-    do sleep 5; done
+    do
+        if ((code == 75)); then
+            saved=$(on "$1" saved_steps 2>/dev/null | tail -n 1)
+            if [[ $saved != "$before" ]]; then
+                before=$saved idle=0
+            elif ((++idle >= IDLE_STARTS)); then
+                echo "$1: not started again: $idle restarts in a row have saved no new step; see above"
+                return
+            fi
+        fi
+        sleep 5
+    done
 }
 
 if [[ ${1:-} == stop ]]; then

@@ -262,8 +262,8 @@ options=()
 container=()
 for word; do
     case $word in
-        --container-image=train.sqsh) container=({image}/enter) ;;
-        --container-name=lmres-[0-9]*) name=$word ;;
+        --container-image=./train.sqsh) container=({image}/enter) ;;
+        --container-name=lmres-?*) name=$word ;;
         --container-mounts="$PWD:$PWD" | --container-workdir="$PWD") ;;
         --*) options+=("$word") ;;
         *) break ;;
@@ -303,6 +303,7 @@ def test_slurm_with_lmres_only_in_the_image(tmp_path: Path) -> None:
     folder, no_image = project(tmp_path / "trains", "slurm"), project(tmp_path / "no_image", "slurm")
     with (folder / "policy.yaml").open("a") as policy:
         policy.write(FORKED)
+    (folder / "train.sqsh").touch()
     guide = (ROOT / "docs" / "guides" / "slurm.md").read_text()
     (on,) = re.findall(r"^inside\(\) .*?^}$", guide, re.MULTILINE | re.DOTALL)
 
@@ -312,7 +313,7 @@ def test_slurm_with_lmres_only_in_the_image(tmp_path: Path) -> None:
         return text
 
     with slurm(tmp_path / "slurm", "h1", "h2") as cluster:
-        env = {"PATH": install_pyxis(tmp_path / "pyxis"), "CONTAINER_IMAGE": "train.sqsh"}
+        env = {"PATH": install_pyxis(tmp_path / "pyxis"), "CONTAINER_IMAGE": "./train.sqsh"}
         refused = submit(cluster, no_image, "--nodes=1", PATH=env["PATH"])
         job = submit(cluster, folder, "--nodes=2", **env)
         wait_until("three steps", lambda: steps(log())[2:], START_S)

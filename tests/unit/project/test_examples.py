@@ -210,3 +210,48 @@ def test_scripts_pass_shellcheck(script: str) -> None:
         pytest.skip("no shellcheck here: apt-get install shellcheck")
     done = subprocess.run(["shellcheck", EXAMPLES / script], capture_output=True, text=True, timeout=60, check=False)
     assert done.returncode == 0, done.stdout
+
+
+def with_programs(folder: Path, **scripts: str) -> dict[str, str]:
+    """Return an environment in which these shell scripts stand in for programs."""
+    for name, script in scripts.items():
+        (folder / name).write_text(f"#!/bin/bash\n{script}\n")
+        (folder / name).chmod(0o755)
+    return {**os.environ, "PATH": f"{folder}:{os.environ['PATH']}"}
+
+
+def test_slurm_jobs_share_a_container_only_if_they_have_the_same_image(tmp_path: Path) -> None:
+    """Pyxis keeps a named container on its node, and uses it again without a look at the image."""
+    env = with_programs(tmp_path, scontrol="echo h1", srun='printf "%s\\n" "$@" >srun.txt; exit 1')
+    env |= {"SLURM_JOB_NODELIST": "h1", "SLURM_JOB_NUM_NODES": "1", "SLURMD_NODENAME": "h1"}
+
+    def name_in(job: int, image: str) -> str:
+        job_env = env | {"SLURM_JOB_ID": str(job), "CONTAINER_IMAGE": image}
+        subprocess.run(["bash", EXAMPLES / "slurm/train.sbatch"], cwd=tmp_path, env=job_env, timeout=60, check=False)
+        name = (tmp_path / f"ended/{job}/container").read_text()
+        assert f"--container-name={name}" in (tmp_path / "srun.txt").read_text()
+        return name
+
+    (tmp_path / "train.sqsh").write_text("first build")
+    first = name_in(1, "./train.sqsh")
+    assert name_in(2, str(tmp_path / "train.sqsh")) == first
+    (tmp_path / "train.sqsh").write_text("second build")
+    assert name_in(3, "./train.sqsh") != first
+    assert name_in(4, "train@sha256:ab") == name_in(5, "train@sha256:ab") != name_in(6, "train@sha256:cd")
+    assert name_in(7, "train:latest") != name_in(8, "train:latest")
+
+
+@pytest.mark.parametrize(("saving_start", "starts"), [(0, 4), (3, 6)])
+def test_ssh_stops_starting_an_agent_that_saves_no_new_step(tmp_path: Path, saving_start: int, starts: int) -> None:
+    lmres = f"""case $1 in
+        secret) echo key >"$2" ;;
+        policy) echo checkpoints ;;
+        checkpoints) cat steps ;;
+        run) echo >>starts; (($(wc -l <starts) != {saving_start})) || echo '"step": 7' >steps; exit 75 ;;
+    esac"""
+    tail = f'exec {shutil.which("tail")} --sleep-interval=0.01 "$@"'
+    env = with_programs(tmp_path, lmres=lmres, ssh='exec bash -c "${@: -1}"', sleep="", tail=tail) | {"HOSTS": "h1"}
+    command = ["bash", str(EXAMPLES / "ssh/train.sh")]
+    done = subprocess.run(command, cwd=tmp_path, env=env, capture_output=True, text=True, timeout=60, check=False)
+    assert "h1: not started again" in done.stdout, done
+    assert (tmp_path / "starts").read_text() == "\n" * starts
