@@ -19,6 +19,9 @@ from lmres.system.formatting import join_truncated
 if TYPE_CHECKING:
     from lmres.observer.client import RunAddress
 
+DEFAULT_RUN_ID = "none"
+"""The default of torchrun's ``--rdzv-id``. ``lmres run`` replaces it."""
+
 
 def add_run_options(parser: argparse.ArgumentParser) -> None:
     """Add the options that select a run. ``select_run`` reads them."""
@@ -77,7 +80,7 @@ def select_run(arguments: argparse.Namespace, env: Mapping[str, str] = os.enviro
 
     if arguments.store_type:
         store_conf["store_type"] = arguments.store_type
-    return RunAddress(endpoint, run_id or "none", store_conf, secret_dirs)  # "none" is torchrun's default run id.
+    return RunAddress(endpoint, run_id or DEFAULT_RUN_ID, store_conf, secret_dirs)
 
 
 def _find_local_run(endpoint: str | None, run_id: str | None) -> LocalRun | None:

@@ -59,7 +59,6 @@ def run_trial(trial: GpuTrial) -> None:
 def main(strategies: Iterable[str] = ("ddp", "fsdp2")) -> None:
     exit_on_signals()
     given = options()
-    deadline_s = time.monotonic() + gpu.DEFAULT_TIMEOUT_S
     if given.simulated:
         simulate_gpus(given.folder)
         ranks = RANKS
@@ -71,6 +70,7 @@ def main(strategies: Iterable[str] = ("ddp", "fsdp2")) -> None:
         ranks = count_gpus(given)
         workload = gpu.WORKLOAD
     for name in strategies:
+        deadline_s = time.monotonic() + gpu.DEFAULT_TIMEOUT_S
         run_trial(GpuTrial(folder=given.folder, strategy=name, ranks=ranks, workload=workload, deadline_s=deadline_s))
 
 

@@ -17,7 +17,7 @@ from lmres.cli.doctor.finding import CheckResult, run_checks
 from lmres.cli.doctor.run import check_run, check_store_types, is_run_private, is_store_reachable
 from lmres.cli.doctor.site import SiteSettings
 from lmres.cli.output import CommandOutput
-from lmres.cli.run_selection import add_run_options, resolve_rdzv_conf, resolve_run_id, select_run
+from lmres.cli.run_selection import DEFAULT_RUN_ID, add_run_options, resolve_rdzv_conf, resolve_run_id, select_run
 from lmres.drill.cluster import exit_on_signals
 from lmres.drill.gpu.assumptions.table import ASSUMPTIONS
 from lmres.errors import ConfigError
@@ -94,7 +94,7 @@ def configure(parser: argparse.ArgumentParser) -> None:
         type=number_in_range(float, 0, 3600, "s"),
         help=(
             f"time limit of the trial runs (default: {trials.DEFAULT_TIMEOUT_S:g}, "
-            f"with --gpu {gpu.DEFAULT_TIMEOUT_S:g}); 0 skips them"
+            f"with --gpu {gpu.DEFAULT_TIMEOUT_S:g} for each); 0 skips them"
         ),
     )
 
@@ -182,15 +182,19 @@ def execute(arguments: argparse.Namespace, output: CommandOutput) -> int:
 
     endpoint = arguments.rdzv_endpoint or os.environ.get("PET_RDZV_ENDPOINT")
     run_id = resolve_run_id(arguments, os.environ)
-    if endpoint and run_id:
-        run = select_run(arguments)
-    else:
-        run = None
-    store = run
-    with suppress(ConfigError):  # the endpoint check reports what is wrong
+    # Unless the command names a run, the policy may be that of the next job.
+    run_policy_file = arguments.policy if endpoint or run_id else None
+    store = None
+    try:
         store = select_run(arguments)
         if STORE_TYPES.get(store.conf.get("store_type", "").lower(), DEFAULT_TYPE).has_path_endpoint:
             endpoint = file_store_endpoint(store.endpoint)
+    except ConfigError:  # the checks of the endpoint and of the run report what is wrong
+        if endpoint and run_id and store is None:
+            raise
+    run = store if store is not None and (run_id or store.run_id != DEFAULT_RUN_ID) else None
+    if run is not None and not arguments.hosts:
+        endpoint = endpoint or run.endpoint
 
     policy = None
     if arguments.policy is not None:
@@ -210,9 +214,9 @@ def execute(arguments: argparse.Namespace, output: CommandOutput) -> int:
             "trials": lambda: _run_trials(policy, arguments.trial_limit),
             "endpoint": lambda: host.check_endpoint(endpoint, lambda: store is not None and is_store_reachable(store)),
             "secret": lambda: launch.check_secret(
-                resolve_rdzv_conf(arguments, os.environ).get("secret_file"),
+                (resolve_rdzv_conf(arguments, os.environ) if run is None else run.conf).get("secret_file"),
                 endpoint,
-                lambda: bool(run_id) and store is not None and is_run_private(store),
+                lambda: run is not None and is_run_private(run),
             ),
             "store": lambda: check_store_types(store),
             "host_name": lambda: host.check_host_name(is_needed=not launch.is_loopback_endpoint(endpoint)),
@@ -223,7 +227,7 @@ def execute(arguments: argparse.Namespace, output: CommandOutput) -> int:
             "process_control": host.check_process_control,
             "scheduler": lambda: scheduler.check_scheduler(policy, vault_bytes=vault_bytes),
             "health": lambda: host.check_health(policy),
-            "run": lambda: check_run(run, arguments.policy),
+            "run": lambda: check_run(run, run_policy_file),
             "hosts": lambda: _check_hosts(arguments, endpoint, policy) if arguments.hosts else {},
         }
     )

@@ -29,7 +29,7 @@ from lmres.policy.schema import Policy
 from lmres.system.formatting import pluralize
 
 DEFAULT_TIMEOUT_S = 285.0
-"""Default time limit of the GPU trials together, of each repetition, and of each assumption's check."""
+"""Default time limit of each GPU trial, of each repetition, and of each assumption's check."""
 PARTS = (*STRATEGIES, "pinning", "assumptions")
 WORKLOAD = Workload()
 SAMPLE_BYTES = 256 << 20
@@ -42,11 +42,10 @@ def run_gpu_checks(
     """Check the installation and the GPUs, and run the trials if those checks pass. Progress goes to stderr.
 
     Args:
-        limit_s: The time limit of the trials. Each later step has a separate limit of the same length.
+        limit_s: The time limit of each trial, and of each other step.
         pinned_bytes: The host memory that the job's workers pin on one host, if known.
         only: The ``PARTS`` and the single assumptions to check.
     """
-    deadline_s = time.monotonic() + limit_s
     versions = f"lmres {__version__}, Python {platform.python_version()}, {platform.platform()}"
     results = {"versions": CheckResult("ok", versions)}
     with tempfile.TemporaryDirectory(prefix="lmres-doctor-") as temp_dir:
@@ -55,7 +54,7 @@ def run_gpu_checks(
             {"torch": launch.check_torch, "plugin": launch.check_plugin, "shared_memory": host.check_shared_memory}
         )
         try:
-            machine = probe_machine(folder, deadline_s)
+            machine = probe_machine(folder, time.monotonic() + limit_s)
         except ClusterError as error:
             results["gpus"] = _failure("querying the GPUs", error, "check torch, and the driver with nvidia-smi")
             return results
@@ -67,12 +66,7 @@ def run_gpu_checks(
             return results
 
         ranks = len(machine.gpus)
-        trials = [
-            GpuTrial(folder=folder, strategy=strategy, ranks=ranks, workload=WORKLOAD, deadline_s=deadline_s)
-            for strategy in STRATEGIES
-            if strategy in only
-        ]
-        results |= _run_trials(trials, limit_s)
+        results |= _run_trials(folder, [strategy for strategy in STRATEGIES if strategy in only], ranks, limit_s)
 
         if "pinning" in only:
             print("lmres: timing the pinning of host memory, and the exit of killed workers", file=sys.stderr)
@@ -88,8 +82,15 @@ def run_gpu_checks(
     return results
 
 
-def _run_trials(trials: list[GpuTrial], limit_s: float) -> dict[str, CheckResult]:
-    """Run the trials. If a protected run fails although its baseline works, look for a policy that passes."""
+def _run_trials(folder: Path, strategies: list[str], ranks: int, limit_s: float) -> dict[str, CheckResult]:
+    """Run the trials. If a protected run fails although its baseline works, look for a policy that passes.
+
+    Args:
+        folder: The folder for logs.
+        strategies: The keys of ``STRATEGIES`` to try.
+        ranks: The number of GPUs.
+        limit_s: The time limit of each trial, so that one which hangs does not fail the later ones.
+    """
     results: dict[str, CheckResult] = {}
     failed: list[tuple[GpuTrial, RunResult]] = []
 
@@ -114,10 +115,11 @@ def _run_trials(trials: list[GpuTrial], limit_s: float) -> dict[str, CheckResult
                 return False
         return True
 
-    for trial in trials:
-        description = STRATEGIES[trial.strategy]
-        print(f"lmres: trying a recovery with {description} on {pluralize(trial.ranks, 'GPU')}", file=sys.stderr)
-        results |= run_checks({f"{trial.strategy}_resume": partial(run, trial)})
+    for strategy in strategies:
+        print(f"lmres: trying a recovery with {STRATEGIES[strategy]} on {pluralize(ranks, 'GPU')}", file=sys.stderr)
+        deadline_s = time.monotonic() + limit_s
+        trial = GpuTrial(folder=folder, strategy=strategy, ranks=ranks, workload=WORKLOAD, deadline_s=deadline_s)
+        results |= run_checks({f"{strategy}_resume": partial(run, trial)})
     if failed:
         results |= run_checks({"fallback_policy": partial(gpu_fallback.find_passing_policy, passes_without)})
     return results

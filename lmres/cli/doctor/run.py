@@ -38,13 +38,11 @@ MAX_CONNECTIONS = 100
 MAX_SLOWDOWN = 5
 """How many times slower than the median a vault may receive peer copies, which share the network with training."""
 
-"""How long to wait for etcd to cancel a watch on a compacted revision. etcd processes such watches every 100 ms."""
-
 
 def check_run(run: RunAddress | None, policy_file: str | None) -> dict[str, CheckResult]:
     """Check a live run's versions, clocks, ports, vault memory and bandwidth, and compare its policy with a file."""
     if run is None:
-        summary = "no run given; give --rdzv-endpoint and --rdzv-id of a running run to compare its hosts"
+        summary = "found no single run on this host; give --rdzv-endpoint and --rdzv-id of a run to compare its hosts"
         return {"run": CheckResult("skip", summary)}
     try:
         with Observer(run) as observer:

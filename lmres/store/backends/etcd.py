@@ -25,6 +25,7 @@ if TYPE_CHECKING:
 MAX_PREFIX_CHARS: Final = 256
 MAX_RETENTION_TIMEOUT_S: Final = 1e6
 WATCH_MS: Final = 2_000
+"""How long to wait for etcd to cancel a watch on a compacted revision. etcd processes such watches every 100 ms."""
 
 _BINARY = StoreOption(
     "etcd_binary",

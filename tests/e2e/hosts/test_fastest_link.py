@@ -76,9 +76,7 @@ def test_copies_and_a_standbys_fetch_use_the_fast_link(tmp_path):
         site.wait(
             "the link in the status", lambda: "state travels over ib0" in " ".join(first.sh("lmres status").split())
         )
-        assert "state travels over ib0" in " ".join(
-            first.sh("lmres doctor --rdzv-id train --rdzv-endpoint host0:29500 --trial-limit=0", check=False).split()
-        )
+        assert "state travels over ib0" in " ".join(first.sh("lmres doctor --trial-limit=0", check=False).split())
 
         assert_state_came_over_the_fast_link(replace_second_host(site, jobs, is_sharded=True))
         site.finish(jobs)

@@ -49,7 +49,7 @@ def doctor(folder, *, directory="new/files", planted="", limit_s=240):
     (folder / "sitecustomize.py").write_text(planted)
     before = set(folder.rglob("*"))
     env = {"TMPDIR": str(temporary), "PYTHONPATH": str(folder), "PYTHONDONTWRITEBYTECODE": "1", "TEST_MARK": mark}
-    command = [sys.executable, "-m", "lmres.cli.main", "doctor", "--json", f"--policy={policy}"]
+    command = [sys.executable, "-m", "lmres.cli.main", "doctor", "--json", f"--policy={policy}", "--rdzv-id=next"]
     listening = set()
 
     def has_ended():

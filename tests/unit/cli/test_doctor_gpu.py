@@ -4,10 +4,12 @@ import math
 import time
 from dataclasses import replace
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
+from lmres.cli.doctor import gpu
 from lmres.cli.doctor.gpu_checks import (
     check_device_memory,
     check_gpus,
@@ -150,3 +152,20 @@ def test_only_broken_assumptions_fail_and_each_has_its_name() -> None:
 def test_a_wrong_selection_is_refused(arguments: list[str], capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["doctor", *arguments]) == 64
     assert "--only" in capsys.readouterr().err
+
+
+def test_a_trial_that_times_out_leaves_the_others_their_time(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    now_s = 0.0
+    allowed_s = {}
+
+    def hang(self: trial.GpuTrial) -> None:
+        nonlocal now_s
+        allowed_s[self.strategy] = self.deadline_s - now_s
+        now_s = self.deadline_s
+        raise trial.TrialTimeout("no step")
+
+    monkeypatch.setattr(gpu, "time", SimpleNamespace(monotonic=lambda: now_s))
+    monkeypatch.setattr(trial.GpuTrial, "run_baseline", hang)
+    results = gpu._run_trials(tmp_path, list(trial.STRATEGIES), ranks=2, limit_s=100)
+    assert allowed_s == dict.fromkeys(trial.STRATEGIES, 100)
+    assert all("--trial-limit" in result.advice for result in results.values())

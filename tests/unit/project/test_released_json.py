@@ -71,5 +71,5 @@ def test_incidents_from_events_say_when_each_node_has_recovered(run, tmp_path, c
 
 def test_doctor_and_version(capsys):
     """The manual names none of their keys, but promises one JSON value."""
-    assert printed(capsys, "doctor", "--trial-limit=0")
+    assert printed(capsys, "doctor", "--trial-limit=0", "--rdzv-id=next")
     assert printed(capsys, "version")
