@@ -34,7 +34,7 @@ class HistoryRecorder:
     Args:
         run: The address of the agent's run.
         directory: The checkpoint directory.
-        store: A connection to the run's store, which this object closes.
+        store: A connection to the run's store, which ``finish`` closes.
     """
 
     def __init__(self, run: RunAddress, directory: str, store: Store) -> None:
@@ -77,11 +77,11 @@ class HistoryRecorder:
             self._changed.notify()
         if self._thread.is_alive():
             self._has_read_last.wait(timeout_s)
+        self._observer.close()  # The agent may now wait for its store, which runs until the last connection closes.
 
     def close(self, timeout_s: float) -> None:
         if self._thread.is_alive():
             self._thread.join(timeout_s)
-        self._observer.close()
 
     def _run(self) -> None:
         is_last = False

@@ -79,10 +79,10 @@ class HistorySink(Protocol):
         """Say whether this agent is the one that keeps the record."""
 
     def finish(self, timeout_s: float) -> None:
-        """Begin the last write. Call this before leaving the run, because the last agent deletes the run's records."""
+        """Begin the last write, and disconnect. Call this before leaving the run, whose records are then deleted."""
 
     def close(self, timeout_s: float) -> None:
-        """Wait for the last write, and shut down."""
+        """Wait for the last write."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -15,6 +15,8 @@ from pathlib import Path
 import pytest
 
 from lmres.errors import StoreLost, StoreRefused, StoreUnavailable
+from lmres.observer.client import RunAddress
+from lmres.observer.recorder import HistoryRecorder
 from lmres.store.api import Delete, Get, Put, Range, Txn, TxnRejected
 from lmres.store.tcp import wire
 from lmres.store.tcp.client import TcpStore
@@ -59,6 +61,17 @@ def test_the_server_ends_soon_after_the_last_bye(server: RunningServer) -> None:
     assert server.ended_within(4), "no linger (5 s) after a bye"
     assert server.process.returncode == 0
     assert "no agent" in server.log()
+
+
+def test_the_recorder_of_the_history_does_not_keep_the_server(server: RunningServer, tmp_path: Path) -> None:
+    """An agent in a container waits for its server after ``finish``, and calls ``close`` only then."""
+    store = server.client("a")
+    recorder = HistoryRecorder(RunAddress(f"{server.host}:{server.port}", "run"), str(tmp_path), store.clone())
+    recorder.set_writer(True)
+    recorder.finish(LONG_MS / 1000)
+    store.bye(timeout_ms=LONG_MS)
+    assert server.ended_within(LONG_MS / 1000)
+    recorder.close(LONG_MS / 1000)
 
 
 def test_a_clone_keeps_its_agent_present(server: RunningServer) -> None:
