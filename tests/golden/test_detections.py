@@ -198,6 +198,53 @@ def test_corruption_without_a_trusted_state_returns_to_the_programs_checkpoint(g
     assert (plan.action, plan.recovery_step, plan.set_aside) == ("restart", 0, (9, 1))
 
 
+def corrupts_without_a_standby(story: Story, node: str = "b") -> Story:
+    """Let a node compute wrong results once, and keep its slot."""
+    story.finds("a", "silent_corruption", node, "its parameters differ", evict=True, trusted=(8, 1))
+    for slot, name in enumerate("abc"):
+        story.holds(name, f"{slot}@8/1", f"{slot}@9/1", ddp=True)
+    story.commits()
+    return story.forms()
+
+
+def corrupts_again(story: Story, node: str = "b", **evidence: object) -> Story:
+    story.finds("a", "silent_corruption", node, "its parameters differ", **evidence)
+    for slot, name in enumerate("abc"):
+        story.holds(name, f"{slot}@20/2", f"{slot}@21/2", ddp=True)
+    return story
+
+
+def test_a_second_corruption_waits_for_a_standby(golden: Golden) -> None:
+    story = corrupts_without_a_standby(golden(watched(nodes="abc", checkpointing=True)))
+    corrupts_again(story, evict=True, trusted=(20, 2)).waits()
+    plan = story.joins("d").holds("d").commits()
+    assert (plan.action, plan.recovery_step, plan.corrupt_nodes) == ("replace", 20, None)
+
+
+@pytest.mark.parametrize(
+    ("evidence", "step", "code"),
+    [({"evict": True, "trusted": (20, 2)}, 20, 75), ({"reaction": "replace"}, 21, 75), ({"evict": True}, 21, 1)],
+    ids=["outvoted", "blamed after a repetition", "nothing is trusted"],
+)
+def test_a_second_corruption_ends_the_run_if_no_standby_joins(evidence: dict, step: int, code: int) -> None:
+    story = corrupts_without_a_standby(watched(nodes="abc", checkpointing=True, directory="/files"))
+    corrupts_again(story, **evidence).waits()
+    plan = story.commits(wait_over=True)
+    assert (plan.action, plan.recovery_step, plan.exit_code) == ("stop", step, code)
+    assert any(each.covers((21, 2)) for each in plan.doubts) == (step == 20)
+    assert ("may be corrupt" in plan.reason) == (code == 1)
+
+
+def test_corruptions_count_for_each_node_and_across_other_failures() -> None:
+    story = corrupts_without_a_standby(watched(nodes="abc", checkpointing=True))
+    plan = corrupts_again(story, "c", evict=True, trusted=(20, 2)).commits()
+    assert (plan.action, plan.corrupt_nodes) == ("restart", ("b", "c"))
+    story.forms().exits("a", -9, step=30)
+    for slot, name in enumerate("abc"):
+        story.holds(name, f"{slot}@29/3", ddp=True)
+    assert story.commits(generation_ms=7_200_000).corrupt_nodes == ("b", "c")
+
+
 def test_corruption_in_files_is_not_taken_later(golden: Golden) -> None:
     story = golden(watched(nodes="ab", checkpointing=True))
     story.finds("a", "silent_corruption", "b", "its parameters differ", evict=True, trusted=(8, 1))

@@ -584,7 +584,15 @@ class VaultController:
             if command.is_final:
                 fallbacks = self._candidates("final")[1:]
             vault.save(
-                SaveSnapshots(key, command.ranks, command.sharing, command.shared_by, command.is_finished, fallbacks)
+                SaveSnapshots(
+                    key,
+                    command.ranks,
+                    command.sharing,
+                    command.shared_by,
+                    command.is_finished,
+                    fallbacks,
+                    command.doubts,
+                )
             )
         except LmresError as error:
             self._report_saved(str(error))

@@ -356,6 +356,7 @@ class Plan:
         skipped: The first and last step of each range whose optimizer updates are skipped, across all plans and jobs.
         troubles: The recent numerical faults for which the run rolled back (see ``planner/numerical_faults.py``).
         suspected_node: The only node that had the NaN whose steps are repeated, if a standby could repeat them again.
+        corrupt_nodes: The nodes that have computed wrong results, and were not quarantined for lack of a standby.
         code: The code version that the workers run, or None for the version with which the job started.
         trial: Set if this plan starts ``code`` because of ``lmres update``.
         rejected_code: The code version that this plan rolls back, because it failed its trial.
@@ -419,6 +420,7 @@ class Plan:
     skipped: tuple[tuple[int, int], ...] = ()
     troubles: tuple[NumericalFault, ...] = ()
     suspected_node: str | None = None
+    corrupt_nodes: tuple[str, ...] | None = None
     code: CodeVersion | None = None
     trial: UpdateTrial | None = None
     rejected_code: CodeVersion | None = None

@@ -10,6 +10,7 @@ import pytest
 from tests.e2e.kit.cluster import wait_until
 from tests.e2e.kit.commands import lmres, value_of
 from tests.e2e.kit.corruption import corruptions
+from tests.e2e.kit.files import assert_continues
 from tests.e2e.kit.running import Run, running
 from tests.support.messages import mentions
 
@@ -69,6 +70,32 @@ def test_with_a_standby_the_wrong_replica_is_replaced(tmp_path: Path) -> None:
         plan = run.plan(3)
         assert plan["action"] == "replace" and list(plan["active"].values()) == ["s", "b"], plan
         assert plan["quarantined"] == ["a"], plan
+
+
+@pytest.mark.parametrize(
+    ("nodes", "fault"),
+    [("abc", ("--layer", "b", "--once")), ("ab", ("--flip", "parameter"))],
+    ids=["outvoted in a replay", "blamed after a repetition"],
+)
+def test_a_second_fault_without_a_standby_ends_the_run_with_a_checked_state(
+    tmp_path: Path, nodes: str, fault: tuple[str, ...]
+) -> None:
+    """The wrong layer gives all replicas the same wrong weights, which reach the files before replay finds it."""
+    durable = f"{{directory: {tmp_path / 'files'}, interval_steps: 1, keep: 100}}"
+    policy = f"{POLICY}recovery.on_no_standby: fail\ncheckpoint: {{interval_steps: 1, durable: {durable}}}\n"
+    program = (PROGRAM, "--steps", "100")
+    settings = {"nnodes": f"{len(nodes)}:{len(nodes)}", "policy": policy, "run_id": "faulty"}
+    faults = (*fault, "--at", "30", "--again", "65", "--marks", "FOLDER")
+    with running(tmp_path / "first", *program, *faults, **settings) as run:
+        run.cluster.form(*nodes)
+        assert [node.wait_exit() for node in run.cluster.nodes.values()] == [1] * len(nodes), run.logs()
+        assert run.plan(2)["action"] == "restart"
+        stop = run.cluster.all_events("plan_committed", action="stop")[0]
+        assert mentions(stop["reason"], "b is unfit", "a second time"), stop
+    with running(tmp_path / "second", *program, **settings) as run:
+        run.cluster.form(*nodes)
+        assert stop["recovery_step"] > 30
+        assert_continues(run, stop["recovery_step"])
 
 
 def test_a_state_that_is_not_finite_is_not_verified(tmp_path: Path) -> None:

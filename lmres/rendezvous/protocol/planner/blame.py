@@ -51,7 +51,7 @@ class ObservedFault:
         boot_id: The boot id of the reporting host. Empty unless the fault comes from ``Evidence``.
         at_ms: The reporter's monotonic time. Comparable only between faults with the same ``boot_id``.
         fit: False if the affected node cannot continue to train.
-        slot: The node's slot if the fault is the loss of a whole node, otherwise None.
+        slot: The node's slot if the run loses the whole node for good, otherwise None.
         attributed: Whether the faulty node is known.
         is_network: Whether a hang diagnosis points to the network.
     """
@@ -87,12 +87,28 @@ def observed_faults(view: StoreView, newest: Plan, done: frozenset[str]) -> list
         for stored, e in view.scan(Evidence, newest.generation)
         if e.reaction == "recover"
     ]
+    faults += _repeated_corruptions(view, newest, done)
     for node in newest.active:
         if node.node_id not in done:
             node_loss = node_loss_fault(view, node)
             if node_loss is not None:
                 faults.append(node_loss)
     return sorted(faults, key=lambda w: w.revision)
+
+
+def _repeated_corruptions(view: StoreView, newest: Plan, done: frozenset[str]) -> list[ObservedFault]:
+    """Return a fault for each node that has computed wrong results again. It must not train even without a standby."""
+    suspects = set(newest.corrupt_nodes or ()) - done
+    slots = {node.node_id: node.slot for node in newest.active if node.node_id in suspects}
+    faults = []
+    for stored, evidence in view.scan(Evidence, newest.generation):
+        cause = evidence.cause
+        is_blamed = evidence.attributed and (evidence.evict or evidence.reaction == "replace")
+        if is_blamed and cause.failure_class == "silent_corruption" and cause.node_id in slots:
+            # Another class, since only the evidence itself tells whether the training state is affected.
+            unfit = replace(cause, failure_class="node_unhealthy", detail="has computed wrong results a second time")
+            faults.append(ObservedFault("primary", stored.create_revision, unfit, fit=False, slot=slots[cause.node_id]))
+    return faults
 
 
 def node_loss_fault(view: StoreView, node: ActiveNode) -> ObservedFault | None:

@@ -16,7 +16,7 @@ again   all replicas agree after repeating the steps, so the     replace their n
 
 The nodes of the blamed ranks are also replaced. After a tie, no node gets a strike or is quarantined. If the tie was in
 a replay, a standby takes the higher of the replicas' slots as a tiebreaker, and the finding ``cleared`` blames the node
-that it replaced.
+that it replaced. Without a standby, a blamed node keeps its slot once. The second time it is unfit (``blame.py``).
 
 A state that may be corrupt is never restored. Without a certified one, the run returns to the checkpoint from which the
 job began, or starts the program without a snapshot (``may_start_over``). Otherwise it ends with its state in files.

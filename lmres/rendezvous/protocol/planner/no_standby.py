@@ -5,13 +5,14 @@ from collections.abc import Sequence
 from lmres.errors import ExitCode
 from lmres.rendezvous.protocol.plan import Plan
 from lmres.rendezvous.protocol.planner import (
+    corruption,
     fallback,
     planning,
 )
 from lmres.rendezvous.protocol.planner.decisions import Commit, Decision, PlannerContext, Wait
 from lmres.rendezvous.protocol.planner.final_files import with_state_preserved
 from lmres.rendezvous.protocol.planner.planning import EvidenceWait, RecoveryCase
-from lmres.rendezvous.protocol.planner.recovery_stops import stop_if_out_of_restarts
+from lmres.rendezvous.protocol.planner.recovery_stops import SUSPECT_ADVICE, SUSPECT_STATE, stop_if_out_of_restarts
 from lmres.rendezvous.protocol.planner.spares import readmit_advice
 from lmres.rendezvous.protocol.planner.vacancies import Vacancy
 
@@ -59,6 +60,9 @@ def handle_no_standby(
         evicted = tuple(unfit) if case.is_final else ()
         return Wait(reason=reason, for_standby=True, needs_operator=bool(advice), freeze=case.is_final, evicted=evicted)
 
+    if corruption.may_be_corrupt(context.view, newest, cause, case.state):
+        reason += f"; {SUSPECT_STATE}. {SUSPECT_ADVICE}"
+        code = ExitCode.TRAINING_FAILED  # a scheduler must not requeue the job
     if cause is not None and cause.exception is not None and code != ExitCode.TRAINING_FAILED:
         reason += f"; first cause: {cause.headline()}"  # torchrun prints no failure summary for this exit code
     plan = planning.stop_plan(newest, context.observed.generation_ms, reason, code, case)

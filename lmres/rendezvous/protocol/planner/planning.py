@@ -126,6 +126,8 @@ def recovery_plan(
     dismissed = {v.node.node_id: v.reason for v in slots.filled if v.dismissed}
     unavailable = {*quarantined_ids, *dismissed, *(n.node_id for n in active)}
     is_refused = is_reshard_refusal(case.cause)
+    blamed = (name for name, why in nodes_to_replace(view, newest).items() if why.failure_class == "silent_corruption")
+    corrupt_nodes = {*(newest.corrupt_nodes or ()), *blamed}
 
     charged: tuple[str, ...] = ()
     if case.charged is not None and all(v.node.slot != case.charged.slot for v in vacated):
@@ -173,6 +175,7 @@ def recovery_plan(
         skipped=newest.skipped,
         troubles=newest.troubles,
         suspected_node=case.suspected_node,
+        corrupt_nodes=tuple(sorted(corrupt_nodes - quarantined_ids)) or None,
         code=newest.code,
         rejected_until_step=newest.rejected_until_step,
     )

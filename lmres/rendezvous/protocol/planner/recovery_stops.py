@@ -23,6 +23,7 @@ from lmres.rendezvous.protocol.planner.start_errors import cannot_resume_message
 from lmres.rendezvous.protocol.records import UserCheckpointUse
 
 SUSPECT_STATE = "every snapshot that is left may be corrupt"
+SUSPECT_ADVICE = "To accept that risk, continue from the files in a new job on other hardware"
 
 
 def stop_with_suspect_state(context: PlannerContext, newest: Plan, case: RecoveryCase, steps_made: int) -> Commit:
@@ -37,7 +38,7 @@ def stop_with_suspect_state(context: PlannerContext, newest: Plan, case: Recover
     assert case.cause is not None
     reason = (
         f"{case.cause.headline()}; {SUSPECT_STATE}, and the program has no checkpoint of its own, so the run ends."
-        " To accept that risk, continue from the files in a new job on other hardware"
+        f" {SUSPECT_ADVICE}"
     )
     plan = planning.stop_plan(newest, context.observed.generation_ms, reason, ExitCode.TRAINING_FAILED, case)
     return Commit(plan=with_state_preserved(context, newest, plan, case.state, steps_made), settle="brief")

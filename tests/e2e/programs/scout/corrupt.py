@@ -1,6 +1,7 @@
 """Data-parallel training with batch normalization and dropout, with an optional planted fault.
 
 ``--flip parameter``, ``exponent`` or ``moment`` flips one bit, once in the run, on ``--rank`` after step ``--at``.
+``--again STEP`` repeats a fault that occurs only once at that step.
 ``--layer NODE`` makes a layer's output slightly wrong on this node, from step ``--at`` on; with ``--once`` only before
 the first restart.
 """
@@ -46,10 +47,10 @@ class Net(nn.Module):
         return self.outer(self.drop(F.relu(self.norm(self.inner(x)))))
 
 
-def is_first(folder):
+def is_first(folder, step):
     """Return True only once in the run, even after restarts."""
     try:
-        os.close(os.open(Path(folder) / "planted", os.O_CREAT | os.O_EXCL))
+        os.close(os.open(Path(folder) / f"planted at {step}", os.O_CREAT | os.O_EXCL))
     except FileExistsError:
         return False
     return True
@@ -62,7 +63,8 @@ def flip(tensor, bit=18):
 
 
 def plant(args, step, model, optimizer):
-    if args.flip and step == args.at and dist.get_rank() == args.rank and is_first(args.marks):
+    at = args.again if 0 < args.again <= step else args.at
+    if args.flip and step == at and dist.get_rank() == args.rank and is_first(args.marks, at):
         weight = model.module.inner.weight
         if args.flip == "exponent":  # of a number between 1 and 2, so the result is infinite or NaN
             with torch.no_grad():
@@ -71,7 +73,7 @@ def plant(args, step, model, optimizer):
         else:
             flip(weight if args.flip == "parameter" else optimizer.state[weight]["exp_avg"])
     here = bool(args.layer) and step >= args.at and os.environ.get("LMRES_NODE_ID") == args.layer
-    if here and not model.module.outer._forward_hooks and (not args.once or is_first(args.marks)):
+    if here and not model.module.outer._forward_hooks and (not args.once or is_first(args.marks, at)):
         model.module.outer.register_forward_hook(a_little_wrong)
 
 
@@ -86,6 +88,7 @@ def main():
     options.add_argument("--layer", default="")
     options.add_argument("--once", action="store_true")
     options.add_argument("--at", type=int, default=12)
+    options.add_argument("--again", type=int, default=0)
     options.add_argument("--rank", type=int, default=1)
     options.add_argument("--uneven", action="store_true")
     options.add_argument("--nan", type=int, default=0)
