@@ -13,6 +13,7 @@ from lmres.errors import ConfigError, DurableError
 from lmres.export.directory import CheckpointDirectory
 from lmres.export.steps import SavedStep, in_restore_order, job_id, select_steps
 from lmres.gemini.files import layout
+from lmres.gemini.files.job_lock import JobWatch
 from lmres.gemini.files.storage import open_storage
 from lmres.gemini.files.storage_path import StoragePath, to_storage_path
 from lmres.system.file_locks import try_lock
@@ -132,16 +133,24 @@ def _mark(target: SavedStep, newer: Sequence[SavedStep], set_aside: Sequence[Sav
 
 @contextlib.contextmanager
 def _without_job(directory: StoragePath, run_ids: set[str]) -> Iterator[None]:
-    """Hold the runs' job locks (see ``lmres.rendezvous.agent.run_lock``). A bucket has none."""
+    """Hold the runs' job locks (see ``lmres.rendezvous.agent.run_lock``). Those in a bucket are only checked."""
     with contextlib.ExitStack() as stack:
-        for run_id in sorted(run_ids) if isinstance(directory, Path) else ():
-            path = layout.run_folder(Path(str(directory)), run_id) / layout.JOB_LOCK_NAME
-            try:
-                is_free = try_lock(stack.enter_context(path.open("r+b")))
-            except OSError:  # no job has left the file, or the file system has no locks
-                is_free = True
-            if not is_free or has_pulse(path):
+        for run_id in sorted(run_ids):
+            if isinstance(directory, Path):
+                is_free = _try_job_lock(layout.run_folder(directory, run_id) / layout.JOB_LOCK_NAME, stack)
+            else:
+                is_free = not JobWatch(layout.run_folder(directory, run_id)).find_live_job()
+            if not is_free:
                 raise ConfigError(
                     f"a job is training the run {run_id!r}; stop it first, or roll it back without --checkpoints"
                 )
         yield
+
+
+def _try_job_lock(path: Path, stack: contextlib.ExitStack) -> bool:
+    """Lock a run until ``stack`` closes. Return False if a job is training it."""
+    try:
+        is_free = try_lock(stack.enter_context(path.open("r+b")))
+    except OSError:  # no job has left the file, or the file system has no locks
+        is_free = True
+    return is_free and not has_pulse(path)

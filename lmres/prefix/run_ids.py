@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from lmres.errors import ConfigError
-from lmres.gemini.files.layout import HISTORY_NAME, JOB_LOCK_NAME, has_steps, run_folder
+from lmres.gemini.files.layout import HISTORY_NAME, JOB_LOCK_NAME, JOBS_NAME, has_steps, run_folder
 from lmres.gemini.files.storage import open_storage
 from lmres.link.code import CONFIG_SUFFIXES
 from lmres.link.referenced_env import referenced_env_variables, value_digests
@@ -126,7 +126,10 @@ def _has_files(directory: str, run_id: str) -> bool:
     for name in _folder_names(run_id).values():
         folder = run_folder(directory, name)
         with contextlib.suppress(OSError, ConfigError):  # the agent reports a directory that cannot be read
-            if any(entry.name not in (JOB_LOCK_NAME, HISTORY_NAME) for entry in open_storage(folder).list(folder)):
+            if any(
+                entry.name not in (JOB_LOCK_NAME, JOBS_NAME, HISTORY_NAME)
+                for entry in open_storage(folder).list(folder)
+            ):
                 return True
     return False
 

@@ -52,7 +52,7 @@ FEATURES = {
         "secrets, authentication and untrusted data",
         """*/store/secret */system/handshake */autoresume/untrusted_graph */quorum/unpickling */gemini/channel
         */rendezvous/state_dir */system/user_secret */autoresume/withheld sim/access
-        */system/credentials */system/networks */gemini/file_modes */rendezvous/run_lock""",
+        */system/credentials */system/networks */gemini/file_modes */rendezvous/*run_lock""",
     ),
     "snapshots": Feature(
         "capturing the state, the vault, and copies on other hosts",

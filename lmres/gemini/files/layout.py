@@ -76,6 +76,8 @@ from lmres.gemini.protocol.retention import Retention
 from lmres.migrations.manifests import UNUSED_EXTENSIONS, upgrade_manifest
 
 JOB_LOCK_NAME = ".job"
+JOBS_NAME = ".jobs"
+"""The folder that replaces the job lock at a URL."""
 JOURNAL_PREFIX = ".outputs-"
 ENABLE_RUN_ID = "enable"
 """The run under which ``lmres.enable`` writes its checkpoints."""
@@ -152,6 +154,8 @@ class Pruned:
 
 @overload
 def run_folder(directory: Path, run_id: str) -> Path: ...
+@overload
+def run_folder(directory: Url, run_id: str) -> Url: ...
 @overload
 def run_folder(directory: str | Url, run_id: str) -> StoragePath: ...
 def run_folder(directory: str | StoragePath, run_id: str) -> StoragePath:

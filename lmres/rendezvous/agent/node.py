@@ -14,6 +14,7 @@ from msgspec import structs
 from torch.distributed.elastic.rendezvous import RendezvousInfo, RendezvousStoreInfo
 
 from lmres.errors import ConfigError, ExitCode
+from lmres.gemini.files.storage_path import to_storage_path
 from lmres.link.environment import COMMAND_PORT_VARIABLE, KEY_FILES_VARIABLE
 from lmres.policy.schema import Policy
 from lmres.rendezvous.agent.access import AccessMonitor
@@ -24,7 +25,7 @@ from lmres.rendezvous.agent.event_log import EventLog
 from lmres.rendezvous.agent.launch_check import LaunchCheck, UnequalHostsCheck
 from lmres.rendezvous.agent.launch_description import describe_launch, write_launch_record
 from lmres.rendezvous.agent.lifecycle import AgentState, Lifecycle
-from lmres.rendezvous.agent.run_lock import RunLock, agree_on_job_names
+from lmres.rendezvous.agent.run_lock import BucketRunLock, RunLock, agree_on_job_names
 from lmres.rendezvous.agent.secret import choose_secret
 from lmres.rendezvous.agent.site.check import SiteCheck
 from lmres.rendezvous.agent.state_dir import StateDir, default_state_dir, write_private_json
@@ -44,7 +45,6 @@ from lmres.rendezvous.workers.task_variables import HOSTS_VARIABLE, ROLE_VARIABL
 from lmres.store.address import with_secret_file
 from lmres.system.addresses import default_node_id, gloo_interface, interface_of, is_loopback_host
 from lmres.system.listen import ANY_PORT
-from lmres.system.storage_url import is_url
 from lmres.system.user_secret import restore_user_secret
 
 log = logging.getLogger("lmres")
@@ -98,7 +98,7 @@ class AgentNode:
         self._user_policy = policy
         self._connection: StoreConnection | None = None
         self._extensions = extensions
-        self._run_lock: RunLock | None = None
+        self._run_lock: RunLock | BucketRunLock | None = None
         self._shared_secret_file: str | None = None
         self._metrics: MetricsSink | None = None
         self._history: HistorySink | None = None
@@ -213,14 +213,18 @@ class AgentNode:
 
     def _lock_run(self, connection: StoreConnection, directory: str | None) -> None:
         """Keep other jobs from writing this run's checkpoints. Raises ConfigError if one already does."""
-        if directory is None or is_url(directory) or self._run_lock is not None:
+        if directory is None or self._run_lock is not None:
             return
 
         def on_lost(error: ConfigError) -> None:
             (self._loop if self._lifecycle.has_loop else self._lifecycle).fail(error)
 
         names = agree_on_job_names(connection.store, self.options)
-        self._run_lock = RunLock(Path(directory), self.options, names, on_lost)
+        path = to_storage_path(directory)
+        if isinstance(path, Path):
+            self._run_lock = RunLock(path, self.options, names, on_lost)
+        else:
+            self._run_lock = BucketRunLock(path, self.options.run_id, names, self.node_id, on_lost)
         atexit.register(self._run_lock.release)
         self._run_lock.acquire()
 

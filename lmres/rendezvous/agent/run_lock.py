@@ -8,7 +8,7 @@ suspended finds the new file when it continues, and stops.
 A refused job must leave the folder as it found it. So a second line keeps what a killed job had left in the file, and
 the last agent puts that back. If locks hold only within a host, every host has a last agent, and the others undo that.
 
-A bucket has no locks, and is not protected.
+A bucket has no locks, so ``BucketRunLock`` uses heartbeat objects instead.
 """
 
 import contextlib
@@ -21,7 +21,9 @@ from pathlib import Path
 
 from lmres.errors import ConfigError, StoreUnavailable
 from lmres.gemini.files import mount
+from lmres.gemini.files.job_lock import BucketJobLock
 from lmres.gemini.files.layout import JOB_LOCK_NAME, run_folder
+from lmres.gemini.files.storage_path import Url
 from lmres.rendezvous.options import AgentOptions
 from lmres.rendezvous.protocol.records import RunKeys
 from lmres.store.api import Compare, Get, Put, Store, Txn
@@ -97,10 +99,7 @@ class RunLock:
         watch = PulseWatch(self._path)
         while not self._try_lock():
             if watch.has_changed() and time.monotonic() > refuse_at_s and (others := self._other_job()):
-                raise ConfigError(
-                    f"another job is training with the id {self._options.run_id!r} in this checkpoint directory, with "
-                    f"its store at {others}. Use a different id, or wait for that job to finish"
-                )
+                raise _refusal(self._options.run_id, others)
             if watch.is_stale:
                 log.info("taking over the lock %s, whose job has shown no sign of life", self._path)
                 self._path.unlink(missing_ok=True)  # a new file has no locks
@@ -147,8 +146,7 @@ class RunLock:
                 with open(fd, "rb"):
                     self._write_names(fd)
         if other_job := self._other_job():
-            message = f"another job, with its store at {other_job}, has taken over this run in {self._path.parent}"
-            self._on_lost(ConfigError(f"{message}, while this job was suspended or cut off from that directory"))
+            self._on_lost(_takeover(self._path.parent, other_job))
         return not other_job
 
     def _release(self) -> None:
@@ -162,6 +160,52 @@ class RunLock:
                     self._path.unlink()
         with contextlib.suppress(OSError):  # it holds checkpoints, or another agent's lock
             self._path.parent.rmdir()
+
+
+class BucketRunLock:
+    """Like ``RunLock``, for a checkpoint directory at a URL.
+
+    Args:
+        directory: The checkpoint directory.
+        run_id: The run's id.
+        names: The result of ``agree_on_job_names``.
+        node_id: The id of this agent.
+        on_lost: Called in a background thread if another job has taken the run over.
+    """
+
+    def __init__(
+        self, directory: Url, run_id: str, names: frozenset[str], node_id: str, on_lost: Callable[[ConfigError], None]
+    ) -> None:
+        self._folder = run_folder(directory, run_id)
+        self._run_id = run_id
+        self._lock = BucketJobLock(self._folder, names, node_id, lambda job: on_lost(_takeover(self._folder, job)))
+
+    def acquire(self) -> None:
+        """Lock the run for this job. Raises ConfigError if another job is training it."""
+        try:
+            other_job = call_with_timeout(HANDOVER_S + 2 * STALE_AFTER_S, lambda: self._lock.acquire(HANDOVER_S))
+        except OSError as error:  # the vault reports a bucket that cannot hold checkpoints
+            log.debug("cannot lock %s, so a second job of this run would not be noticed: %s", self._folder, error)
+            return
+        if other_job:
+            raise _refusal(self._run_id, other_job)
+
+    def release(self) -> None:
+        self._lock.release(_RELEASE_TIMEOUT_S)
+
+
+def _refusal(run_id: str, other_job: str) -> ConfigError:
+    return ConfigError(
+        f"another job is training with the id {run_id!r} in this checkpoint directory, with its store at {other_job}. "
+        "Use a different id, or wait for that job to finish"
+    )
+
+
+def _takeover(folder: Path | Url, other_job: str) -> ConfigError:
+    return ConfigError(
+        f"another job, with its store at {other_job}, has taken over this run in {folder}, while this job was "
+        "suspended or cut off from that directory"
+    )
 
 
 def _overwrite(fd: int, text: str) -> None:

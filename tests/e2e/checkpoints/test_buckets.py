@@ -186,6 +186,15 @@ def test_a_job_waits_for_a_store_that_is_absent(store: Store) -> None:
         assert_continues(run, step)
 
 
+def test_a_second_job_with_the_same_id_is_refused(store: Store) -> None:
+    with store.job("first", 0) as run:
+        store.wait_complete(store.train(run))
+        with store.job("second", run.steps()) as second:
+            assert_refuses(second, 64, "another job is training")
+        store.permit(LAST_STEP)
+        run.assert_bitwise()
+
+
 def test_a_job_whose_login_is_refused_does_not_start(store: Store) -> None:
     with store.job("first", AWS_SECRET_ACCESS_KEY="a-wrong-secret") as run:
         assert_refuses(run, 64, "s3://bucket denied access", "AWS_SECRET_ACCESS_KEY")
