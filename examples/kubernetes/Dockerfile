@@ -1,5 +1,6 @@
 # The image of jobset.yaml and trainer.yaml. Build it in the folder with train.py, into which README.md puts lmres.
-FROM python:3.12-slim
+# The release of Debian fixes the version of etcd, which is 3.5.16 here.
+FROM python:3.12-slim-trixie
 
 # etcd lets a run survive the loss of any pod. torch.compile needs g++.
 # NCCL needs the others for InfiniBand and RoCE; without them it silently uses TCP.

@@ -285,3 +285,26 @@ def test_an_object_that_rejects_its_state_raises_a_capture_error() -> None:
     state = TrainingState(states={"odd": Odd()})
     with pytest.raises(CaptureError, match="restored only in part: KeyError"):
         kit.from_bytes(state, kit.to_bytes(state))
+
+
+def test_optimizer_state_that_exists_before_the_first_step_keeps_its_memory() -> None:
+    """TorchTitan can create Adam's moments in pinned host memory. New tensors would not fit into the device's."""
+
+    def build() -> tuple[nn.Module, torch.optim.Optimizer, np.ndarray]:
+        model = nn.Linear(3, 1, bias=False)
+        optimizer = torch.optim.Adam(model.parameters())
+        memory = np.zeros((2, 1, 3), np.float32)
+        first, second = map(torch.from_numpy, memory)
+        optimizer.state[model.weight] = {"step": torch.zeros(()), "exp_avg": first, "exp_avg_sq": second}
+        return model, optimizer, memory
+
+    model, optimizer, memory = build()
+    model(torch.ones(3)).backward()
+    optimizer.step()
+    optimizer.zero_grad()
+    new_model, new_optimizer, new_memory = build()
+    image = kit.to_bytes(TrainingState(roots=(model,), optimizers=(optimizer,)))
+    assert kit.from_bytes(TrainingState(roots=(new_model,), optimizers=(new_optimizer,)), image) == ()
+    assert memory.all() and np.array_equal(new_memory, memory)
+    restored = new_optimizer.state[new_model.weight]
+    assert all(np.shares_memory(restored[name].numpy(), new_memory) for name in ("exp_avg", "exp_avg_sq"))
