@@ -29,6 +29,8 @@ def train(given: Options, backend: str) -> None:
         for name in "ab":
             made.start(name)
         run = Run(made, notes)
+        wait_until("steps, or the end of an agent", lambda: run.notes(1)[MORE_STEPS:] or len(made.living()) < 2)
+        assert len(made.living()) == 2, "\n".join(node.log for node in made.nodes.values())
         pids = run.pid(0), run.pid(1)
         os.kill(pids[1], signal.SIGKILL)
         before = len(run.notes(0))

@@ -102,6 +102,10 @@ def test_script_runs_its_hang_cases_without_the_simulator() -> None:
     assert table.count("| yes |") == 3, table
 
 
+def test_script_heals_a_replica_with_each_backend() -> None:
+    assert run_gpu_script("quorum").count("| yes |") == 2
+
+
 def test_script_reads_the_health_through_pynvml() -> None:
     from lmres.scout.health.probes.gpus import NvmlReader, read_nvlinks
 

@@ -13,7 +13,7 @@ from pathlib import Path
 import torch
 import torch.distributed as dist
 from torch import nn
-from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import fp16_compress_hook
+from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import allreduce_hook, fp16_compress_hook
 from torch.distributed.nn import all_reduce
 from torch.nn.parallel import DistributedDataParallel
 
@@ -39,6 +39,7 @@ class SharedNorm(nn.Module):
 
 out, pause = sys.argv[1], float(sys.argv[2])
 device = os.environ.get("DEVICE", "cpu")
+on_stub = "STUB_DIR" in os.environ  # the stub driver has no kernels for fp16 and for SyncBatchNorm
 dist.init_process_group(os.environ.get("BACKEND", "gloo"))
 rank, world = dist.get_rank(), dist.get_world_size()
 os.environ["NCCL_HOSTID"] = f"host {rank}"  # else NCCL refuses two ranks on one GPU
@@ -53,11 +54,11 @@ accumulating = DistributedDataParallel(nn.Linear(16, 16, device=device))
 unused = DistributedDataParallel(Parts(first_only=False).to(device), find_unused_parameters=True)
 static = DistributedDataParallel(Parts(first_only=True).to(device), static_graph=True)
 hooked = DistributedDataParallel(nn.Linear(16, 16, device=device))
-hooked.register_comm_hook(None, fp16_compress_hook)
+hooked.register_comm_hook(None, allreduce_hook if on_stub else fp16_compress_hook)
 builtin = DistributedDataParallel(nn.Linear(16, 16, device=device))
-builtin._register_builtin_comm_hook(dist.BuiltinCommHookType.FP16_COMPRESS)
+builtin._register_builtin_comm_hook(getattr(dist.BuiltinCommHookType, "ALLREDUCE" if on_stub else "FP16_COMPRESS"))
 views = DistributedDataParallel(nn.Linear(16, 16, device=device), gradient_as_bucket_view=True)
-layers = nn.Linear(16, 16), SharedNorm() if device == "cpu" else nn.SyncBatchNorm(16), nn.Linear(16, 16)
+layers = nn.Linear(16, 16), SharedNorm() if device == "cpu" or on_stub else nn.SyncBatchNorm(16), nn.Linear(16, 16)
 normed = DistributedDataParallel(nn.Sequential(*layers).to(device), bucket_cap_mb=1e-4)
 models = nn.ModuleList([accumulating, unused, static, hooked, builtin, views, normed])
 optimizer = torch.optim.SGD(models.parameters(), lr=1e-2, momentum=0.9)
