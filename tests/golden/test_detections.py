@@ -231,7 +231,6 @@ def test_a_second_corruption_ends_the_run_if_no_standby_joins(evidence: dict, st
     corrupts_again(story, **evidence).waits()
     plan = story.commits(wait_over=True)
     assert (plan.action, plan.recovery_step, plan.exit_code) == ("stop", step, code)
-    assert any(each.covers((21, 2)) for each in plan.doubts) == (step == 20)
     assert ("may be corrupt" in plan.reason) == (code == 1)
 
 

@@ -516,7 +516,6 @@ class SaveSnapshots(VaultMessage):
         is_finished: Whether to mark the checkpoint as the last step of the training. False marks it as an earlier
             step of a training that has ended.
         fallback_directories: Where to set the snapshots aside, in order, if writing the checkpoint fails.
-        abandoned: The suspect steps. Their checkpoints are marked as abandoned first.
     """
 
     key: SnapshotKey
@@ -525,7 +524,6 @@ class SaveSnapshots(VaultMessage):
     shared_by: tuple[Count, ...] = ()
     is_finished: bool | None = None
     fallback_directories: tuple[str, ...] = ()
-    abandoned: tuple[SuspectStepRange, ...] = ()
 
 
 class GetSnapshots(VaultMessage):

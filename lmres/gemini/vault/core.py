@@ -87,12 +87,7 @@ class VaultCore:
         self.persister = Persister(services)
         self.scanner = CheckpointScanner(services, self.persister.catalog, self.progress)
         self.saver = Saver(
-            services,
-            self.persister.catalog,
-            self.persister.abandoned_marker,
-            self.announcer,
-            self.snapshots_in_memory,
-            self.snapshot_timeout_s,
+            services, self.persister.catalog, self.announcer, self.snapshots_in_memory, self.snapshot_timeout_s
         )
 
     @property

@@ -58,7 +58,7 @@ class Persister:
         self._services = services
         self.catalog = CheckpointCatalog()
         self._pruner = _Pruner(services, self.catalog)
-        self.abandoned_marker = AbandonedStepMarker(services, self)
+        self.abandoned_marker = _AbandonedStepMarker(services, self)
         self._job: WriteJob | None = None
         self._sources: list[_WriteSource] = []  # one per snapshot of the current job
         self._write_start_s = 0.0
@@ -627,7 +627,7 @@ class _MarkRequest(NamedTuple):
     has_rank_zero: bool = False
 
 
-class AbandonedStepMarker:
+class _AbandonedStepMarker:
     """Marks the checkpoints of rolled-back steps as abandoned, so that a later job does not prefer them.
 
     The current job knows these steps from their ``SuspectStepRange``, but a new job has only the files. The vault of
@@ -643,10 +643,6 @@ class AbandonedStepMarker:
         self._request = _MarkRequest(step_ranges=(), lineage=0)
         self._has_reported = False
         self._is_busy = False
-
-    @property
-    def is_busy(self) -> bool:
-        return self._is_busy
 
     def abandon(self, step_ranges: tuple[SuspectStepRange, ...], lineage: int, *, has_rank_zero: bool) -> None:
         """Start marking the checkpoints of ``lineage`` that lie in ``step_ranges``, replacing any earlier request."""

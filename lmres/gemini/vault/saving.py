@@ -38,7 +38,6 @@ from lmres.gemini.protocol.limits import write_timeout_s
 from lmres.gemini.protocol.messages import Rescue, SaveSnapshots, SetAside
 from lmres.gemini.protocol.restore import SnapshotIndex, find_replica_mismatch
 from lmres.gemini.vault.listing import CheckpointCatalog
-from lmres.gemini.vault.persisting import AbandonedStepMarker
 from lmres.gemini.vault.replication.announcer import CopyAnnouncer, ReplicationState
 from lmres.gemini.vault.services import VaultServices
 from lmres.gemini.wire.loop import LoopExecutor
@@ -53,7 +52,6 @@ class Saver:
 
     services: VaultServices
     catalog: CheckpointCatalog
-    abandoned_marker: AbandonedStepMarker
     announcer: CopyAnnouncer
     list_snapshots: Callable[[], list[SnapshotInfo]]
     """Returns all readable snapshots in this vault, including peer copies."""
@@ -76,8 +74,6 @@ class Saver:
 
         self._last_save = key, ranks, command.is_finished
         self.cancel_rescue()
-        if command.abandoned:
-            self.abandoned_marker.abandon(command.abandoned, self.catalog.lineage, has_rank_zero=0 in ranks)
         directory = self.services.options.durable_directory
         unsaved_ranks = ranks - self.catalog.persisted_ranks(key)
         timeout_s = SEAL_TIMEOUT_S + self.snapshot_timeout_s()
@@ -91,7 +87,7 @@ class Saver:
             return sorted(unsaved_ranks - {copy.rank for copy in self.list_snapshots() if copy.key == key})
 
         def is_ready() -> bool:
-            if missing_ranks() or (command.abandoned and self.abandoned_marker.is_busy):
+            if missing_ranks():
                 return False
             if directory is not None:
                 return True

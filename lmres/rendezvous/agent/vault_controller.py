@@ -584,15 +584,7 @@ class VaultController:
             if command.is_final:
                 fallbacks = self._candidates("final")[1:]
             vault.save(
-                SaveSnapshots(
-                    key,
-                    command.ranks,
-                    command.sharing,
-                    command.shared_by,
-                    command.is_finished,
-                    fallbacks,
-                    command.doubts,
-                )
+                SaveSnapshots(key, command.ranks, command.sharing, command.shared_by, command.is_finished, fallbacks)
             )
         except LmresError as error:
             self._report_saved(str(error))

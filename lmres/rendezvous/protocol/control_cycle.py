@@ -9,7 +9,7 @@ from collections.abc import Generator
 from dataclasses import dataclass, field
 from typing import Literal, TypeAlias, TypeVar
 
-from lmres.gemini.protocol.inventory import SnapshotInventory, SuspectStepRange
+from lmres.gemini.protocol.inventory import SnapshotInventory
 from lmres.policy.schema import Quorum, Recovery
 from lmres.rendezvous.protocol.events import PendingEvent
 from lmres.rendezvous.protocol.plan import Cause, Plan
@@ -209,8 +209,8 @@ class PauseWorkers:
 class SaveStep:
     """Have the vault save a snapshot of ``ranks`` outside this host before the agent exits.
 
-    ``sharing``, ``shared_by``, ``is_finished`` and ``doubts`` have the same meaning as in ``Plan``. ``is_final`` means
-    that the run is over, so no other node keeps the state.
+    ``sharing``, ``shared_by`` and ``is_finished`` have the same meaning as in ``Plan``. ``is_final`` means that the run
+    is over, so no other node keeps the state.
     """
 
     step: int
@@ -220,7 +220,6 @@ class SaveStep:
     shared_by: tuple[int, ...] = ()
     is_finished: bool | None = None
     is_final: bool = False
-    doubts: tuple[SuspectStepRange, ...] = ()
 
 
 NodeCommand: TypeAlias = (

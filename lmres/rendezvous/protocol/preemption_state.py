@@ -195,7 +195,6 @@ class PreemptionState:
                 shared_by=tuple(writer_by_rank[rank] for rank in sharing if rank in writer_by_rank),
                 is_finished=group_plan.is_finished,
                 is_final=True,
-                doubts=group_plan.doubts,
             )
 
         stop_reason = (view.finished or plan).reason

@@ -163,9 +163,6 @@ def _with_checkpoint(rules: PlannerContext, newest: Plan, plan: Plan, state: Res
         rank: newest.active[rank // local_world_size % len(newest.active)].node_id for rank in range(world_size)
     }
     inventories = rules.reports.inventories
-    # No restore follows that would ban the checkpoints of these steps, and the next job would prefer them.
-    new_ranges = (each for each in state.suspect_ranges if each.step and each not in newest.doubts)
-    plan = replace(plan, doubts=tuple(each for each in new_ranges if not each.covers((state.step, state.from_origin))))
     silent = sorted(set(unreported_nodes(rules.view)).intersection(node_by_rank.values()))
     return preemption.with_checkpoint(
         plan, state, inventories, node_by_rank=node_by_rank, silent=silent, directory=directory, steps_made=steps_made
