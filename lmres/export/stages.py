@@ -204,6 +204,8 @@ class PipelineStages:
     def decode(self, stage: Stage, encoded: object, name: str, *, is_compared: bool = True) -> Any:
         """Decode a value from a snapshot's metadata, with a ``LazyTensor`` in place of each tensor.
 
+        Packed values, such as replay buffers, are not exported, and become ``...``.
+
         Args:
             stage: The stage whose metadata contains the value.
             encoded: The stored form of the value.
@@ -211,7 +213,9 @@ class PipelineStages:
             is_compared: Whether reading a tensor checks that all replicas hold identical bytes.
         """
         return values.decode(
-            encoded, lambda item, _: self.lazy_tensor((StageItem(stage, item),), name, is_compared=is_compared)
+            encoded,
+            lambda item, _: self.lazy_tensor((StageItem(stage, item),), name, is_compared=is_compared),
+            unpacks=False,
         )
 
     def _read(self, tensor: LazyTensor) -> torch.Tensor:

@@ -25,6 +25,7 @@ import torch
 
 from lmres.adapters.capture import program, subclasses
 from lmres.adapters.capture.async_reads import DeviceAssumption, read_any_bits
+from lmres.adapters.capture.packing import stack_rows
 from lmres.adapters.capture.program import class_name
 from lmres.adapters.capture.rng import devices_in_use, get_rng, pack
 from lmres.adapters.capture.state import CollectedState, SnapshotCache, TensorItem, TrainingState
@@ -220,7 +221,9 @@ class _ItemTable:
             self.metadata[name] = metadata
         return name
 
-    def encode_value(self, prefix: str, value: object, path: ValuePath, *, with_objects: bool = False) -> Json:
+    def encode_value(
+        self, prefix: str, value: object, path: ValuePath, *, with_objects: bool = False, packs: bool = False
+    ) -> Json:
         """Encode a nested value as JSON, and add its tensors to the table.
 
         Args:
@@ -228,6 +231,7 @@ class _ItemTable:
             value: The value to encode.
             path: The location of the value, for error messages.
             with_objects: Also encode nested instances of plain classes.
+            packs: Pack long containers and records.
         """
         depth = len(path)
 
@@ -235,7 +239,10 @@ class _ItemTable:
             name = ".".join([prefix, *map(str, tensor_path[depth:])])
             return self.add_tensor(name, tensor, format_path(tensor_path))
 
-        return encode(value, path, put, with_objects=with_objects)
+        def put_rows(rows: list[torch.Tensor], rows_path: ValuePath) -> str:
+            return put(stack_rows(rows), rows_path)
+
+        return encode(value, path, put, with_objects=with_objects, put_rows=put_rows if packs else None)
 
 
 class _CacheGuard:
@@ -603,7 +610,8 @@ class _StateBuilder:
             raise UnsupportedState(
                 f"{where} is a {class_name(user_state)}; add a tensor, or an object with state_dict and load_state_dict"
             )
-        return self._rank_local.encode_value(f"u.{name}", state_dict(), (where,))
+        packs = not isinstance(user_state, torch.nn.Module)
+        return self._rank_local.encode_value(f"u.{name}", state_dict(), (where,), packs=packs)
 
     def _encode_extra_state(self, index: int, prefix: str, module: torch.nn.Module) -> tuple[int, str, Json, str]:
         """Encode a module's extra state as ``[root index, prefix, value, error]``. The error is empty on success."""

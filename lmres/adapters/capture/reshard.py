@@ -273,7 +273,7 @@ class Resharding:
             header = reader.header(old_rank)
             items: list[str] = []
             encoded = dict(header.meta["states"]).get(name)
-            decode(encoded, lambda item, _: items.append(item) or torch.empty(0))  # type: ignore[func-returns-value]
+            decode(encoded, lambda item, _: items.append(item) or torch.empty(0), unpacks=False)  # type: ignore[func-returns-value]
             whole = (item for item in items if header.entries[item].spec is None)
             return encoded, [reader.digest(old_rank, item, is_checked=False) for item in whole]
 

@@ -796,7 +796,7 @@ class _RestorePlan:
             )
         else:
             items: dict[str, torch.Tensor] = {}
-            decode(value, lambda item, _: items.setdefault(item, self._tensors[item]))
+            decode(value, lambda item, _: items.setdefault(item, self._tensors[item]), unpacks=False)
             # Only the object's current tensors provide the device mesh, so ``state_dict`` is called if there are
             # shards.
             has_shards = any("shard" in self._item_metadata.get(item, {}) for item in items)

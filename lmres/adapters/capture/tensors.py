@@ -20,6 +20,11 @@ from torch.utils._python_dispatch import _disable_current_modes
 from lmres.adapters.schema.header import ShardSpec
 from lmres.errors import CaptureError, UnsupportedState
 
+MAX_ALIGNMENT_BYTES = 256
+"""The largest alignment of an address by which a kernel is selected."""
+MAX_SPAN_FACTOR = 4
+"""A restored slice keeps its gaps if it then needs at most this many times the memory of its elements."""
+
 # The dtypes that safetensors 0.4 supports. Other dtypes are stored as bytes, with the real dtype in the metadata.
 SAFETENSORS_CODES = {
     "float64": "F64",
@@ -192,6 +197,42 @@ def has_readable_values(tensor: torch.Tensor) -> bool:
     """Return whether a tensor has elements in ordinary memory, which can be read without running a subclass's code."""
     is_special = not _is_dense(tensor) or tensor.is_nested or tensor.is_quantized
     return not is_special and tensor.numel() > 0 and not is_freed(tensor)
+
+
+def layout_of_slice(tensor: torch.Tensor) -> tuple[list[int], int] | None:
+    """Return a tensor's strides and its offset from an aligned address, if a kernel may round a copy differently."""
+    if not _is_dense(tensor) or not (tensor.is_floating_point() or tensor.is_complex()):
+        return None
+    offset = tensor.storage_offset() % (MAX_ALIGNMENT_BYTES // tensor.itemsize)
+    if offset == 0 and tensor.is_contiguous():
+        return None
+    return list(tensor.stride()), offset
+
+
+def allocate_like(source: torch.Tensor, strides: list[int] | None, offset: int, device: torch.device) -> torch.Tensor:
+    """Allocate a tensor with the original memory layout, which affects the choice of kernels and thus the rounding.
+
+    If the original overlapped itself or had wide gaps, only the order of its dimensions and its offset are kept.
+    """
+    shape = source.shape
+    if strides is None or source.numel() == 0:
+        return torch.empty(shape, dtype=source.dtype, device=device)
+
+    order = sorted(range(source.dim()), key=strides.__getitem__)
+    packed = [0] * source.dim()
+    span = 1
+    packed_span = 1
+    overlaps = False
+    for dim in order:
+        overlaps |= shape[dim] > 1 and strides[dim] < span
+        span += (shape[dim] - 1) * strides[dim]
+        packed[dim] = packed_span
+        packed_span *= shape[dim]
+    if overlaps or span > MAX_SPAN_FACTOR * packed_span:
+        strides = packed
+        span = packed_span
+    memory = torch.empty(offset + span, dtype=source.dtype, device=device)
+    return memory.as_strided(shape, strides, offset).detach()
 
 
 def _is_dense(tensor: torch.Tensor) -> bool:

@@ -13,6 +13,7 @@ floats exactly). Any other value becomes an object whose single key is a type ta
 | ``dtype``, ``device`` | the name |
 | ``numpy`` | the dtype, the shape (null for a scalar) and a hex string |
 | ``object`` | the module and name of a plain class, and the attributes; only in optimizer state, such as GaLore's |
+| ``packed`` | the type, its maximum length, the blocks and the leaves; only in registered states (``packed_states``) |
 | ``tensor`` | the name of the item that holds the data |
 
 A value of any other type raises an error that names its location.
@@ -28,12 +29,14 @@ from typing import Any, NoReturn
 
 import torch
 
+from lmres.adapters.capture import packed_states
 from lmres.adapters.capture.tensors import DTYPES
 from lmres.adapters.schema.header import Json
 from lmres.errors import CaptureError
 
 ValuePath = tuple[object, ...]
 PutTensor = Callable[[torch.Tensor, ValuePath], str]
+PutRows = Callable[[list[torch.Tensor], ValuePath], str]
 GetTensor = Callable[[str, object], torch.Tensor]
 
 MAX_DEPTH = 64
@@ -55,7 +58,13 @@ def _reject_tensor(*_: object) -> NoReturn:
 
 
 def encode(
-    value: Any, path: ValuePath, put: PutTensor = _reject_tensor, depth: int = 0, *, with_objects: bool = False
+    value: Any,
+    path: ValuePath,
+    put: PutTensor = _reject_tensor,
+    depth: int = 0,
+    *,
+    with_objects: bool = False,
+    put_rows: PutRows | None = None,
 ) -> Json:
     """Encode a nested value as JSON.
 
@@ -65,6 +74,8 @@ def encode(
         put: Called with each tensor and its path. Returns the item name. By default, a tensor raises TypeError.
         depth: The current nesting depth.
         with_objects: Also encode nested instances of plain classes, by their attributes.
+        put_rows: Like ``put``, for tensors that are stacked into one item. If given, long containers are packed, and
+            named tuples and dataclasses are accepted.
 
     Raises:
         CaptureError: The value contains an unsupported type, or is nested too deeply.
@@ -80,7 +91,17 @@ def encode(
 
     if depth >= MAX_DEPTH:
         raise CaptureError(f"{format_path(path)} is nested deeper than {MAX_DEPTH} levels, or contains itself")
-    encode_child = functools.partial(encode, put=put, depth=depth + 1, with_objects=with_objects)
+    if cls is dict and "param_groups" in value:  # an export reads the state of an optimizer by its items
+        put_rows = None
+    encode_child = functools.partial(encode, put=put, depth=depth + 1, with_objects=with_objects, put_rows=put_rows)
+    if put_rows is not None and (packed := _pack(value)) is not None:
+        kind, blocks, leaves = packed
+        items = [
+            put_rows(block, (*path, number)) if isinstance(block, list) else put(block, (*path, number))
+            for number, block in enumerate(blocks)
+        ]
+        encoded_leaves = [encode_child(leaf, (*path, f"part {number}")) for number, leaf in enumerate(leaves)]
+        return {"packed": [kind, value.maxlen if cls is deque else None, items, encoded_leaves]}
     if isinstance(value, (list, tuple, set, frozenset, deque)):
         children: Iterable[object] = value
         if isinstance(value, (set, frozenset)):
@@ -120,6 +141,28 @@ def encode(
     )
 
 
+def _pack(value: Any) -> tuple[str, list[packed_states.Block], list[object]] | None:
+    """Return the type, the blocks and the leaves of a record or a long container, or None if it is not packed."""
+    if packed_states.is_worth_packing(value):
+        kind = type(value).__name__
+        packed = packed_states.pack(value, value.values()) if kind == "dict" else packed_states.pack(value)
+    elif packed_states.is_record_class(type(value)):
+        kind = "record"
+        packed = packed_states.pack([value])
+    else:
+        return None
+    return None if packed is None else (kind, *packed)
+
+
+def _unpack(kind: str, maxlen: int | None, blocks: list[torch.Tensor], leaves: list[object]) -> object:
+    columns = packed_states.unpack(blocks, leaves)
+    if kind == "dict":
+        return dict(zip(*columns, strict=True))
+    if kind == "deque":
+        return deque(columns[0], maxlen)
+    return columns[0][0] if kind == "record" else columns[0]
+
+
 def _find_plain_class(module: str, name: str) -> Any:
     """Look up an already imported class, and return it if it is plain. Otherwise return None.
 
@@ -136,19 +179,22 @@ def _find_plain_class(module: str, name: str) -> Any:
     return cls
 
 
-def decode(value: Any, get: GetTensor = _reject_tensor, into: object = None) -> Any:
+def decode(value: Any, get: GetTensor = _reject_tensor, into: object = None, *, unpacks: bool = True) -> Any:
     """Rebuild a value from the result of ``encode``.
 
     Args:
         value: The encoded value.
         get: Returns the tensor for an item name. Its second argument is the object at the same position in ``into``.
         into: The live value that the result will replace, so that ``get`` can reuse its tensors.
+        unpacks: Whether ``get`` returns real tensors. If not, it still sees all items, but a packed value becomes
+            ``...``.
     """
+    if not isinstance(value, (list, dict)):
+        return value
+    decode_child = functools.partial(decode, get=get, unpacks=unpacks)
     if isinstance(value, list):
         current_by_index = dict(enumerate(into)) if isinstance(into, (list, tuple)) else {}
-        return [decode(child, get, current_by_index.get(index)) for index, child in enumerate(value)]
-    if not isinstance(value, dict):
-        return value
+        return [decode_child(child, into=current_by_index.get(index)) for index, child in enumerate(value)]
 
     ((kind, body),) = value.items()
     match kind:
@@ -157,17 +203,24 @@ def decode(value: Any, get: GetTensor = _reject_tensor, into: object = None) -> 
         case _ if kind in _PARSER_BY_TAG:
             return _PARSER_BY_TAG[kind](body)
         case "tuple":
-            return tuple(decode(body, get, into))
+            return tuple(decode_child(body, into=into))
         case "set" | "frozenset" | "size":
-            return _CONTAINER_BY_TAG[kind](decode(body, get))
+            return _CONTAINER_BY_TAG[kind](decode_child(body))
         case "dict" | "ordered" | "counter":
-            keys = [decode(key, get) for key, _ in body]
+            keys = [decode_child(key) for key, _ in body]
             current: dict[object, object] = into if isinstance(into, dict) else {}
-            items = {key: decode(child, get, current.get(key)) for key, (_, child) in zip(keys, body, strict=True)}
+            items = {
+                key: decode_child(child, into=current.get(key)) for key, (_, child) in zip(keys, body, strict=True)
+            }
             return _CONTAINER_BY_TAG[kind](items)
         case "deque":
             maxlen, elements = body
-            return deque(decode(elements, get), maxlen=maxlen)
+            return deque(decode_child(elements), maxlen=maxlen)
+        case "packed":
+            container, maxlen, names, encoded_leaves = body
+            blocks = [get(name, None) for name in names]
+            leaves = decode_child(encoded_leaves)
+            return _unpack(container, maxlen, blocks, leaves) if unpacks else ...
         case "buffer":
             return io.BytesIO(bytes.fromhex(body))
         case "dtype":
@@ -182,7 +235,7 @@ def decode(value: Any, get: GetTensor = _reject_tensor, into: object = None) -> 
                     f"the saved state has a {class_name} of the module {module_name}, which is not imported"
                 )
             instance = object.__new__(cls)
-            vars(instance).update(decode(attributes, get, getattr(into, "__dict__", None)))
+            vars(instance).update(decode_child(attributes, into=getattr(into, "__dict__", None)))
             return instance
         case "numpy":
             import numpy

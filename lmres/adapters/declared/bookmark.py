@@ -133,24 +133,31 @@ class _NumpyMark:
         return self._states
 
 
-def _copy_values(value: Any, tensors: list[torch.Tensor]) -> Any:
-    """Copy a nested value except for its tensors, which are appended to ``tensors``."""
+def _copy_values(value: Any, tensors: list[torch.Tensor], copies: dict[int, object]) -> Any:
+    """Copy a nested value except for its tensors, which are appended to ``tensors``.
+
+    ``copies`` receives the copies of arrays and other objects by id, so that one that occurs twice is copied once.
+    """
     cls = type(value)
     if cls is dict:
-        return {key: item if type(item) in _ATOMS else _copy_values(item, tensors) for key, item in value.items()}
+        return {
+            key: item if type(item) in _ATOMS else _copy_values(item, tensors, copies) for key, item in value.items()
+        }
     if cls is list or cls is tuple:
-        return cls([item if type(item) in _ATOMS else _copy_values(item, tensors) for item in value])
+        return cls([item if type(item) in _ATOMS else _copy_values(item, tensors, copies) for item in value])
     if isinstance(value, torch.Tensor):
         tensors.append(value)
         return value
     if isinstance(value, dict):
         copied = copy.copy(value)
         for key, item in value.items():
-            copied[key] = _copy_values(item, tensors)
+            copied[key] = _copy_values(item, tensors, copies)
         return copied
     if cls is deque:
-        return deque(_copy_values(list(value), tensors), value.maxlen)
-    return copy.copy(value)
+        return deque(_copy_values(list(value), tensors, copies), value.maxlen)
+    if id(value) not in copies:
+        copies[id(value)] = copy.copy(value)
+    return copies[id(value)]
 
 
 class _StateMark:
@@ -164,7 +171,7 @@ class _StateMark:
 
     def set(self, added: Any) -> None:
         listed: list[torch.Tensor] = []
-        self._state = _copy_values(added.state_dict(), listed)
+        self._state = _copy_values(added.state_dict(), listed, {})
         if list(map(id, listed)) != list(map(id, self._listed)):
             self._listed = listed
         if listed or self.tensors.has_values:

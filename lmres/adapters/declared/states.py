@@ -130,7 +130,7 @@ def _adapt(call: str, obj: Any, fields: Sequence[str] | None) -> object:
 def _plain_state(call: str, obj: object, fields: Sequence[str] | None) -> PlainState:
     state = PlainState(obj, fields)
     try:
-        values.encode(state.state_dict(), (call,), lambda *_: "")
+        values.encode(state.state_dict(), (call,), lambda *_: "", put_rows=lambda *_: "")
     except (AttributeError, KeyError) as error:
         raise ValueError(f"{call}: a field is missing: {error}. Give it a value first") from error
     except CaptureError as error:
@@ -185,14 +185,14 @@ def prepare_resize(states: Mapping[str, Any], stored: Mapping[str, Any], reshard
     for name, state in states.items():
         if isinstance(state, LoaderState):
             state.old_world_size = resharding.old_world_size
-            if name not in stored or state.can_convert(values.decode(stored[name], lambda *_: torch.empty(0))):
+            if name not in stored or state.can_convert(_outline_of(stored[name])):
                 continue
         if name not in stored or isinstance(state, rng.GeneratorState):
             continue
         if resharding.differs_between_ranks(name):
             problem = problem or f"the registered state {name!r} differs between the ranks"
         elif isinstance(state, LoaderState):
-            problem = problem or state.resize_problem(values.decode(stored[name], lambda *_: torch.empty(0)))
+            problem = problem or state.resize_problem(_outline_of(stored[name]))
         elif not isinstance(state, (torch.Tensor, torch.nn.Module)):
             initial_values[name] = _digest_of_plain_values(name, state)
 
@@ -205,6 +205,11 @@ def prepare_resize(states: Mapping[str, Any], stored: Mapping[str, Any], reshard
     (problem,) = ranks.first_nonempty([problem], "states of ranks")
     if problem:
         raise resharding.refusal(problem)
+
+
+def _outline_of(encoded: object) -> Any:
+    """Decode a state without reading its tensors."""
+    return values.decode(encoded, lambda *_: torch.empty(0), unpacks=False)
 
 
 def _digest_of_plain_values(name: str, state: Any) -> str:

@@ -5,7 +5,7 @@ early or spin forever. A stream that fails this check is reread instead. A gener
 compared, because they can always be written, and may be settings that the user has changed.
 """
 
-from lmres.adapters.variables.nodes import Graph, GraphNode, Kind, Part, is_node, same_value
+from lmres.adapters.variables.nodes import Graph, GraphNode, Kind, Part, is_node, is_packed, length_of, same_value
 
 _ITERATOR_KINDS = (Kind.ITERATOR, Kind.GENERATOR)
 _HOLDER_KINDS = (*_ITERATOR_KINDS, Kind.TUPLE, Kind.OBJECT)
@@ -40,7 +40,10 @@ def find_unrestored(saved: Graph, saved_part: Part, live: Graph, live_part: Part
         is_left_out = node.kind is Kind.LONG and node.first is None  # such as the permutation of a huge dataset
         if is_left_out and (live_node is None or live_node.data != node.data):
             return f"a long {_name(node)} was not restored"
-        if node.kind in _HOLDER_KINDS and not node.is_plain:
+        if is_packed(saved, node):
+            if live_node is None or length_of(live, live_node) != length_of(saved, node):
+                return f"a long {_name(node)} was not restored"
+        elif node.kind in _HOLDER_KINDS and not node.is_plain:
             live_parts = {} if live_node is None else live_node.parts()
             pending += [(child, live_parts.get(key)) for key, child in node.parts().items()]
             if node.kind is Kind.TUPLE and live_node is None and node.label.startswith("method"):

@@ -331,7 +331,7 @@ def _require_position(saved: nodes.Graph, stream: object, baseline: Baseline) ->
     """Raise ``ValueError`` unless a restored stream is at its saved position."""
     if stream is MISSING:
         raise ValueError("the position of its iterable dataset could not be restored")
-    live = walk({"stream": stream}, baseline, is_brief=True).graph
+    live = walk({"stream": stream}, baseline, is_brief=True, may_pack=lambda container: False).graph
     problem = find_unrestored(saved, saved[0].parts()["stream"], live, live[0].parts()["stream"])
     if problem:
         raise ValueError(problem)

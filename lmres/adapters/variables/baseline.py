@@ -9,7 +9,7 @@ often updated through ``.data``. ``full_checks`` finds the changes that a sample
 import functools
 import weakref
 from collections.abc import Callable, Iterable, Sequence
-from itertools import islice
+from itertools import compress, islice
 from typing import Any
 
 import torch
@@ -84,6 +84,11 @@ class Baseline:
             return None
         return index
 
+    def known_among(self, values: Sequence[object]) -> list[object]:
+        """Return those of many objects that are in the baseline."""
+        candidates = compress(values, map(self._nodes.__contains__, map(id, values)))
+        return [value for value in candidates if self.index_of(value) is not None]
+
     def mark_changed(self, value: object) -> None:
         """Store an object from now on, even if it gets its initial contents back. The next setup may load others."""
         if self.index_of(value) is not None:
@@ -126,6 +131,10 @@ class Baseline:
         for tensor in tensors:
             self.add_tensor(tensor)
         self._long_containers[id(container)] = _signature(container, sample), list(map(weakref.ref, tensors))
+
+    def is_long_container(self, value: object) -> bool:
+        """Return whether a value is a long container of the setup in which no change has been found so far."""
+        return id(value) in self._long_containers
 
     def is_constant_container(self, container: Any, guesses: list[DeviceAssumption] | None) -> bool:
         """Return whether a long container from the setup is unchanged. See ``is_constant`` for ``guesses``."""

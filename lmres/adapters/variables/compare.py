@@ -13,6 +13,7 @@ from lmres.adapters.variables.difference import Description, VariableDifference
 from lmres.adapters.variables.names import is_walked
 from lmres.adapters.variables.nodes import (
     IMMUTABLE,
+    PACKED_RUN,
     SYNTHETIC_PREFIX,
     Graph,
     GraphNode,
@@ -21,6 +22,7 @@ from lmres.adapters.variables.nodes import (
     PartKey,
     PickledNodeData,
     is_node,
+    length_of,
     same_value,
 )
 from lmres.adapters.variables.scopes import GENERIC_MODULES
@@ -64,7 +66,7 @@ def match_nodes(old_graph: Graph, new_graph: Graph) -> dict[int, int]:
 
             matches[old_index] = new_index
             matched_indices.add(new_index)
-            if not old_node.is_plain:
+            if not old_node.is_plain and old_node.label != PACKED_RUN:
                 new_parts = new_graph[new_index].parts()
                 for key, part in old_node.parts().items():
                     if is_node(part):
@@ -235,6 +237,8 @@ def differences(
         elif node.kind is Kind.PICKLED:
             pairs = _opaque_externals(saved, node, live, live_node)
             pending += [_Visit(path, *pair, MISSING, MISSING, is_user_code) for pair in pairs]
+        elif nodes.is_summarized(saved, node):  # the writer has checked the items
+            yield from _compare_lengths(path, length_of(saved, node), length_of(live, live_node), is_user_code)
         elif node.kind in _WITH_PARTS:
             live_parts = _comparable_parts(live, live_node)
             setup_parts = parts_from_setup(node, baseline_node)
@@ -244,23 +248,21 @@ def differences(
             for key, part in _comparable_parts(saved, node).items():
                 live_child = live_parts.get(key, MISSING)
                 if is_node(part) or not same_value(part, live_child):
-                    child_path = nodes.path_of(path, node, key)
-                    setup_part = setup_parts.get(key, MISSING)
-                    initial_part = initial_parts.get(key, MISSING)
-                    pending.append(_Visit(child_path, part, live_child, setup_part, initial_part, is_user_code))
+                    earlier = setup_parts.get(key, MISSING), initial_parts.get(key, MISSING)
+                    pending.append(_Visit(nodes.path_of(path, node, key), part, live_child, *earlier, is_user_code))
 
             count = len(live_parts) - len(live_node.names)
             if count > len(node.items) and node.kind is not Kind.SCOPE:
                 is_from_setup = baseline_node is not None and len(baseline_node.items) == len(node.items)
-                yield VariableDifference(
-                    f"the length of {path}",
-                    len(node.items),
-                    count,
-                    MISSING,
-                    is_from_setup,
-                    is_user_code,
-                    container=path,
-                )
+                yield from _compare_lengths(path, len(node.items), count, is_user_code, is_from_setup)
+
+
+def _compare_lengths(
+    path: str, saved: int, live: int, is_user_code: bool, is_from_setup: bool = False
+) -> Iterator[VariableDifference]:
+    if saved != live:
+        name = f"the length of {path}"
+        yield VariableDifference(name, saved, live, MISSING, is_from_setup, is_user_code, container=path)
 
 
 def _is_user_code(node: GraphNode, is_owner_user_code: bool) -> bool:

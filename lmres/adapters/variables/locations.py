@@ -29,6 +29,8 @@ from lmres.adapters.variables.nodes import (
     Part,
     PartKey,
     is_node,
+    is_packed,
+    length_of,
 )
 from lmres.adapters.variables.outline import outline_of
 from lmres.adapters.variables.pickling import TooLarge
@@ -88,7 +90,7 @@ def find_locations(graph: Graph) -> dict[int, Location]:
             if index in seen and not (is_leaf and node.kind in IMMUTABLE):
                 continue
             seen.add(index)
-            has_entries = is_leaf and 0 < len(node.keys or ()) <= MAX_SHORT_LENGTH
+            has_entries = is_leaf and bool(node.keys) and length_of(graph, node) <= MAX_SHORT_LENGTH
             if is_leaf:
                 found[child_id] = Location(part, route, owners, has_entries)
             if has_entries or (not is_leaf and node.kind in _OWNERS):
@@ -111,7 +113,7 @@ def _is_leaf(graph: Graph, node: GraphNode, depth: int = _MAX_DEPTH) -> bool:
         return not is_model_tensor(node)
     if node.kind not in (Kind.OBJECT, Kind.TUPLE) or node.names or not node.label.startswith(("builtins", "collec")):
         return False
-    if len(node.items) > MAX_SHORT_LENGTH:
+    if len(node.items) > MAX_SHORT_LENGTH or is_packed(graph, node):
         return True
     return all(depth and _is_leaf(graph, graph[part[0]], depth - 1) for part in node.items if is_node(part))
 

@@ -32,6 +32,9 @@ SYNTHETIC_PREFIX = "<"
 """The prefix of attribute names that lmres adds, such as the root's attribute for the list of optimizers."""
 MEMBER_PREFIXES = {".": "_parameters", ":": "_buffers", "/": "_modules"}
 """The name prefixes under which a module's parameters, buffers and submodules appear as attributes."""
+PACKED_POOL = "packed objects"
+PACKED_RUN = "packed items"
+"""The labels of the nodes that ``packed`` describes."""
 _LOOP = f"{SYNTHETIC_PREFIX}loop>"
 _LARGE_INT = 1
 _SURROGATE_STRING = 2
@@ -160,6 +163,29 @@ STREAM_FIELD = PickledNodeData._fields.index("stream")
 def is_node(part: object) -> TypeIs[list[int]]:
     """Return whether a part is a reference to a node, as opposed to an atom."""
     return type(part) is list
+
+
+def is_packed(graph: Graph, node: GraphNode) -> bool:
+    """Return whether a node is a container whose only item stands for all of its items."""
+    if node.kind is not Kind.OBJECT or len(node.items) != 1 or not is_node(node.items[0]):
+        return False
+    return graph[node.items[0][0]].label == PACKED_RUN
+
+
+def is_summarized(graph: Graph, node: GraphNode) -> bool:
+    """Return whether a node is a container that is packed, or that begins with ``Records``."""
+    first = next(iter(node.items), None)
+    return node.kind is Kind.OBJECT and is_node(first) and graph[first[0]].label in (PACKED_RUN, "Records")
+
+
+def length_of(graph: Graph, node: GraphNode) -> int:
+    """Return the number of items in the container of a node."""
+    if is_packed(graph, node):
+        length: int = graph[node.items[0][0]].data[0]
+        return length
+    if is_summarized(graph, node):
+        return len(decode(graph[node.items[0][0]].data, RecordList)) + len(node.items) - 1
+    return len(node.items)
 
 
 def same_value(a: object, b: object) -> bool:

@@ -9,16 +9,18 @@ from typing import Any, NamedTuple
 import torch
 
 from lmres.adapters.capture.async_reads import DeviceAssumption
+from lmres.adapters.capture.packing import allocate_block, stack_rows
 from lmres.adapters.capture.tensors import (
     DTYPE_NAMES,
     as_bytes,
     dtensor_class,
     has_same_sharding,
     is_freed,
+    layout_of_slice,
     shard_spec_of,
     to_local,
 )
-from lmres.adapters.capture.transfer import stack_into, to_host
+from lmres.adapters.capture.transfer import to_host
 from lmres.adapters.variables.baseline import Baseline, digest_of_array, version_of
 from lmres.adapters.variables.names import label_of
 from lmres.adapters.variables.nodes import GraphNode, Kind
@@ -32,8 +34,6 @@ MIN_BUNDLE_TENSORS = 16
 MAX_BUNDLED_BYTES = 1 << 16
 """Maximum size of a tensor that can be part of a bundle."""
 MAX_OBJECT_ARRAY_ITEMS = 1 << 20
-MAX_ALIGNMENT_BYTES = 256
-"""The largest alignment of an address by which a kernel is selected."""
 
 
 class ValueSource(enum.IntEnum):
@@ -110,6 +110,8 @@ class TensorCollector:
         self._stored: list[tuple[GraphNode, torch.Tensor]] = []
         self._owners: list[tuple[GraphNode, torch.Tensor]] = []
         """The tensors for which ``_may_own_aliases`` is true."""
+        self._unfilled_blocks: dict[int, list[torch.Tensor]] = {}
+        """The device tensors that are still to be copied into a block, by the block's id."""
 
     def describe(self, node: GraphNode, tensor: torch.Tensor) -> None:
         """Fill in the node of a tensor. The node of a view gets the base tensor as its item."""
@@ -167,7 +169,7 @@ class TensorCollector:
             is_sharded,
         ]
 
-        if source == ValueSource.STORED and (layout := _layout_of_slice(tensor)) is not None:
+        if source == ValueSource.STORED and (layout := layout_of_slice(tensor)) is not None:
             node.data += [None, "", layout]
 
         if _may_own_aliases(node, tensor):
@@ -267,6 +269,22 @@ class TensorCollector:
             (node, tensor) for node, tensor in self._stored if node.data[SOURCE_FIELD] == ValueSource.STORED
         ]
 
+    def storage_addresses(self) -> tuple[set[int], set[int]]:
+        """Return the storages that views may be based on, and those that any tensor of the graph so far uses."""
+        stored = [_local_of(tensor) for node, tensor in self._stored if node.kind is Kind.TENSOR]
+        owners = [_local_of(tensor) for _, tensor in self._owners]
+        owners += [_local_of(tensor) for tensor, _ in self._model_tensors]
+        owners += [tensor for tensor in stored if _is_dense(tensor) and _fills_storage(tensor)]
+        return self._scratch | set(map(_storage_id, owners)), set(map(_storage_id, stored))
+
+    def add_block(self, rows: list[torch.Tensor]) -> torch.Tensor:
+        """Stack tensors. If the walk must not wait for their device, the block is only allocated, and filled later."""
+        if not rows[0].is_cuda or self._guesses is None:
+            return stack_rows(rows)
+        block = allocate_block(rows)
+        self._unfilled_blocks[id(block)] = rows
+        return block
+
     def describe_array(self, node: GraphNode, value: Any) -> None:
         """Fill in the node of an array, and collect its bytes unless it is unchanged since the setup."""
         is_numpy = not isinstance(value, (bytearray, array.array))
@@ -334,19 +352,16 @@ class TensorCollector:
         groups: dict[Hashable, list[tuple[GraphNode, torch.Tensor]]] = defaultdict(list)
         for number, (node, tensor) in enumerate(self._stored):
             is_small = type(tensor) is torch.Tensor and tensor.nbytes <= MAX_BUNDLED_BYTES
+            is_small = is_small and id(tensor) not in self._unfilled_blocks
             key = (tensor.shape, tensor.dtype, tensor.device) if is_small else number
             groups[key].append((node, tensor))
 
         by_name: dict[str, torch.Tensor] = {}
-        pending_rows: dict[str, list[torch.Tensor]] = {}
         shard_count = 0
         for group in groups.values():
             if len(group) >= MIN_BUNDLE_TENSORS:
                 name = f"bundle {len(by_name) - shard_count}"
-                rows = [tensor.detach() for _, tensor in group]
-                by_name[name] = self._bundle(rows)
-                if rows[0].is_cuda and self._guesses is not None:
-                    pending_rows[name] = rows
+                by_name[name] = self.add_block([tensor.detach() for _, tensor in group])
                 for row, (node, _) in enumerate(group):
                     node.data[WHERE_FIELD] = [name, row]
                 continue
@@ -358,19 +373,8 @@ class TensorCollector:
                     name = f"tensor {len(by_name) - shard_count}"
                 by_name[name] = tensor
                 node.data[WHERE_FIELD] = [name, None]
-        return by_name, pending_rows
-
-    def _bundle(self, rows: list[torch.Tensor]) -> torch.Tensor:
-        """Stack tensors in host memory, because the device may not have room for the result.
-
-        If the walk must not wait for the device, a bundle of CUDA tensors is only allocated here and is filled later.
-        """
-        if not rows[0].is_cuda:
-            return torch.stack(rows)
-        bundle = torch.empty((len(rows), *rows[0].shape), dtype=rows[0].dtype, device="cpu")
-        if self._guesses is None:
-            stack_into(bundle, rows)
-        return bundle
+        unfilled = self._unfilled_blocks
+        return by_name, {name: unfilled[id(tensor)] for name, tensor in by_name.items() if id(tensor) in unfilled}
 
 
 def _grad_state(tensor: torch.Tensor) -> int:
@@ -380,16 +384,6 @@ def _grad_state(tensor: torch.Tensor) -> int:
     except RuntimeError:  # an output of ``split`` whose base was modified later; FSDP keeps such views
         return HAS_GRAD_FN
     return REQUIRES_GRAD if tensor.requires_grad else NO_GRAD
-
-
-def _layout_of_slice(tensor: torch.Tensor) -> list[object] | None:
-    """Return ``TensorNodeData.layout`` if a kernel may round a packed and aligned copy of the tensor differently."""
-    if not _is_dense(tensor) or not (tensor.is_floating_point() or tensor.is_complex()):
-        return None
-    offset = tensor.storage_offset() % (MAX_ALIGNMENT_BYTES // tensor.itemsize)
-    if offset == 0 and tensor.is_contiguous():
-        return None
-    return [list(tensor.stride()), offset]
 
 
 def _is_thin_subclass(tensor: torch.Tensor) -> bool:

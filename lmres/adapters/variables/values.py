@@ -32,7 +32,7 @@ SHARED_VALUE_LABEL = "multiprocessing.sharedctypes:Synchronized"
 
 
 class Records(bytes):
-    """The older dicts or tuples of a long list or deque, encoded together and stored as the first item of its node."""
+    """The older dicts or tuples of a long list or deque, which formats before 17 have as the first item of its node."""
 
 
 class StateAccessor(Protocol):
@@ -101,6 +101,14 @@ def find_viewer(cls: type) -> Callable[[Any], GraphNode] | None:
     if has_state and not issubclass(cls, random.SystemRandom):
         return lambda value: GraphNode(Kind.STATE, label, data=_state_of(value))
     return None
+
+
+def is_immutable_class(cls: type) -> bool:
+    """Return whether the nodes of a class's instances are values that need no live object to be restored."""
+    if issubclass(cls, enum.Enum):
+        return names.find_class(names.label_of(cls)) is not MISSING
+    numpy = sys.modules.get("numpy")
+    return cls in _CODECS or (numpy is not None and cls in (numpy.str_, numpy.datetime64, numpy.timedelta64))
 
 
 def _find_accessor(cls: type) -> StateAccessor | None:

@@ -26,7 +26,7 @@ from typing import Any, NamedTuple
 
 import torch
 import xxhash
-from torch.utils.data import IterableDataset
+from torch.utils.data import DataLoader, Dataset, IterableDataset, Sampler
 from torch.utils.hooks import RemovableHandle
 
 from lmres.adapters.capture import rng
@@ -86,6 +86,7 @@ _QUEUE_INTERNALS = ("mutex", "not_empty", "not_full", "all_tasks_done", "get", "
 _OPTIMIZER_INTERNALS = ("state", "step", "_zero_grad_profile_name")
 _CODE_TYPES = (types.FunctionType, types.BuiltinFunctionType, types.ModuleType, type)
 _TRAINING_TYPES = (torch.nn.Module, torch.optim.Optimizer, torch.amp.GradScaler, queue.Queue, functools.partial)
+_ACTIVE_TYPES = (Dataset, DataLoader, Sampler)
 _PROGRESS_BAR_PACKAGES = ("tqdm", "rich")
 ARCHIVE_LABELS = ("zipfile:ZipFile", "tarfile:TarFile")
 _POINTER_BYTES = 8
@@ -109,6 +110,19 @@ def kind_of(value: object) -> Kind:
     if type(viewer) is functools.partial and viewer.func is _object_node:
         return Kind.OBJECT
     return to_node(value).kind
+
+
+def is_record_class(cls: Any) -> bool:
+    """Return whether the instances of a class consist only of their attributes, or are named tuples."""
+    if not is_walked(str(cls.__module__)) or hasattr(cls, "__del__"):
+        return False
+    if issubclass(cls, tuple):
+        return hasattr(cls, "_fields") and not cls.__dictoffset__
+    viewer = _viewers.get(cls) or _viewers.setdefault(cls, _choose_viewer(cls))
+    is_plain = type(viewer) is functools.partial and viewer.func is _object_node and _layout(cls).base is object
+    # Other code looks for optimizers, schedulers, datasets and iterators among the objects that have a node.
+    is_active = any(resources.defines(cls, name) for name in ("state_dict", "__next__", "__call__"))
+    return is_plain and not is_active and not issubclass(cls, _ACTIVE_TYPES)
 
 
 def has_opaque_type(value: object) -> bool:

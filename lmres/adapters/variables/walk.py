@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-import itertools
 import math
 import queue
-import sys
-from collections import deque
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections import ChainMap, deque
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -18,7 +16,7 @@ from lmres.adapters.capture.fingerprint import MAX_SIGNATURE_ELEMENTS
 from lmres.adapters.capture.nested import nested_items
 from lmres.adapters.capture.tensors import plain_tensor_ops
 from lmres.adapters.runtime.interrupts import reraise_if_from_signal
-from lmres.adapters.variables import queues, values, views
+from lmres.adapters.variables import queues, views
 from lmres.adapters.variables.baseline import (
     MAX_HASHED_BYTES,
     Baseline,
@@ -38,9 +36,9 @@ from lmres.adapters.variables.nodes import (
     GraphNode,
     Kind,
     Part,
-    encode,
     is_node,
 )
+from lmres.adapters.variables.packed import Pool
 from lmres.adapters.variables.pickling import MAX_SMALL_BYTES
 from lmres.adapters.variables.tensors import SHAPE_FIELD, SOURCE_FIELD, TensorCollector, ValueSource
 from lmres.errors import LmresError
@@ -56,12 +54,11 @@ MAX_BYTES = 64 << 20
 MAX_LARGE_ITEMS = 4096
 """A brief walk enters a changed container up to this length regardless of the size of its items."""
 MAX_NODES = 1 << 21
-"""Limits the memory of a walk. Numbers, short strings and the items in ``Records`` need no node."""
+"""Limits the memory of a walk. Numbers, short strings and packed objects need no node."""
 _MIN_OBJECT_ID = 1 << 20
-_UNSHARED_REFCOUNT = 3
-"""The reference count of an item that only its list holds: the list, a slice of it, and the ``getrefcount`` call."""
 _FLAT = (str, bytes, tuple)
 _SIZED = (list, dict, tuple, set, frozenset, str, bytes, *views.CONTAINERS)
+_Pack = Callable[[Any], GraphNode | None]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -91,6 +88,7 @@ def walk(
     max_elements: int = 0,
     is_brief: bool = False,
     guesses: list[DeviceAssumption] | None = None,
+    may_pack: Callable[[object], bool] = lambda container: True,
 ) -> WalkResult:
     """Build the object graph of everything that is reachable from the roots.
 
@@ -106,9 +104,11 @@ def walk(
         is_brief: Whether to summarize large containers even if they have changed, as for a data loader's worker.
         guesses: If given, the walk does not wait for a device, and appends its assumptions about device values to this
             list.
+        may_pack: Returns whether a long container may be packed. Its items are then not compared with a saved graph.
     """
     tensors = TensorCollector(baseline, model_tensors, scratch, guesses)
-    walker = _Walker(baseline, tensors, set(map(id, excluded)), guesses, max_elements=max_elements, is_brief=is_brief)
+    excluded_ids = set(map(id, excluded))
+    walker = _Walker(baseline, tensors, excluded_ids, guesses, may_pack, max_elements=max_elements, is_brief=is_brief)
     with plain_tensor_ops(), gc_paused():
         return walker.run(roots)
 
@@ -122,6 +122,7 @@ class _Walker:
         tensors: TensorCollector,
         excluded_ids: set[int],
         guesses: list[DeviceAssumption] | None,
+        may_pack: Callable[[object], bool],
         *,
         max_elements: int,
         is_brief: bool,
@@ -131,6 +132,7 @@ class _Walker:
         self._tensors = tensors
         self._excluded_ids = excluded_ids
         self._guesses = guesses
+        self._may_pack = may_pack
         self._max_elements = max_elements
         self._is_brief = is_brief
         self._graph: Graph = []
@@ -142,24 +144,23 @@ class _Walker:
     def run(self, roots: Mapping[str, object]) -> WalkResult:
         graph = self._graph
         objects = self._objects
+        pool = Pool(self._baseline, self._parts, self._tensors, self._to_part)
+        reachable: Mapping[int, object] = ChainMap[int, Any](self._parts, pool.shared)
         if self._max_elements:
-            library = LibraryCollector(self._baseline, objects, self._parts, MAX_SMALL_BYTES, Kind.INERT)
+            library = LibraryCollector(self._baseline, objects, reachable, MAX_SMALL_BYTES, Kind.INERT)
         else:
-            library = LibraryCollector(self._baseline, objects, self._parts, MAX_BYTES if self._is_brief else math.inf)
+            library = LibraryCollector(self._baseline, objects, reachable, MAX_BYTES if self._is_brief else math.inf)
+
+        def pack(container: object) -> GraphNode | None:
+            return pool.pack(container) if self._may_pack(container) else None
 
         graph.append(GraphNode(Kind.SCOPE, "", list(roots), self._to_parts(list(roots.values()))))
-        while len(graph) < len(objects) or self._unread:
-            if len(graph) < len(objects):
-                node = self._visit(objects[len(graph)])
-                graph.append(node)
-            else:
-                node, value = self._unread.popleft()
-                _describe_library_object(library, node, value)
-            if node.values:
-                node.values = self._to_parts(node.values)
-            if node.items:
-                node.items = self._to_parts(node.items)
-                node.keys = node.keys and self._to_parts(node.keys)
+        self._visit_pending(library, pack)
+        if pool.tables:
+            pool.finish()
+            self._link(pool.node)
+            self._max_elements = 0  # a block is as large as its container
+            self._visit_pending(library, lambda container: None)
 
         _store_long_keys(graph, objects)
         _replace_object_ids(graph, objects, self._parts)
@@ -168,6 +169,26 @@ class _Walker:
         if self._is_baseline:
             self._baseline.graph = graph
         return WalkResult(graph=graph, objects=objects, tensors=stored, parts=rows)
+
+    def _visit_pending(self, library: LibraryCollector, pack: _Pack) -> None:
+        graph = self._graph
+        objects = self._objects
+        while len(graph) < len(objects) or self._unread:
+            if len(graph) < len(objects):
+                node = self._visit(objects[len(graph)], pack)
+                graph.append(node)
+            else:
+                node, value = self._unread.popleft()
+                _describe_library_object(library, node, value)
+            self._link(node)
+
+    def _link(self, node: GraphNode) -> None:
+        """Replace the live objects in a view with parts."""
+        if node.values:
+            node.values = self._to_parts(node.values)
+        if node.items:
+            node.items = self._to_parts(node.items)
+            node.keys = node.keys and self._to_parts(node.keys)
 
     def _to_part(self, value: object) -> Part:
         if type(value) is str and len(value) <= MAX_INLINE_CHARS:
@@ -187,8 +208,10 @@ class _Walker:
         to_part = self._to_part
         return [child if type(child) in NUMBERS else to_part(child) for child in children]
 
-    def _visit(self, value: Any) -> GraphNode:
+    def _visit(self, value: Any, pack: _Pack) -> GraphNode:
         """Build the next node. Its parts are still the live objects."""
+        if type(value) is GraphNode:  # the pool, or a run
+            return value
         baseline = self._baseline
         is_baseline = self._is_baseline
         baseline_index = None if is_baseline else baseline.index_of(value)
@@ -197,7 +220,7 @@ class _Walker:
         elif len(self._graph) > MAX_NODES:
             node = GraphNode(Kind.HIDDEN, label_of(type(value)))
         else:
-            node = _make_node(value, baseline, baseline_index, self._guesses, is_brief=self._is_brief)
+            node = _make_node(value, baseline, baseline_index, self._guesses, pack, is_brief=self._is_brief)
 
         kind = node.kind
         if kind not in IMMUTABLE:
@@ -269,6 +292,7 @@ def _make_node(
     baseline: Baseline,
     baseline_index: int | None,
     guesses: list[DeviceAssumption] | None,
+    pack: _Pack,
     *,
     is_brief: bool,
 ) -> GraphNode:
@@ -282,12 +306,15 @@ def _make_node(
         baseline: The baseline of the walk.
         baseline_index: The index of the object's node in the baseline, if any.
         guesses: Collects assumptions about device values, as in ``walk``.
+        pack: Returns the view of a packed container, or None.
         is_brief: As in ``walk``.
     """
     try:
         if issubclass(type(value), _SIZED) and _length(value) > MAX_SHORT_LENGTH:
             node = _constant_container_node(value, baseline, baseline_index, guesses)
-            return node or _changed_container_node(value, is_from_setup=baseline_index is not None, is_brief=is_brief)
+            return node or _changed_container_node(
+                value, pack, is_from_setup=baseline_index is not None, is_brief=is_brief
+            )
         if issubclass(type(value), queue.Queue):
             queues.is_channel(value, is_from_loop=baseline_index is None and len(baseline.graph) > 1)
         return views.to_node(value)
@@ -408,7 +435,7 @@ def _constant_container_node(
     return None
 
 
-def _changed_container_node(value: Any, *, is_from_setup: bool, is_brief: bool) -> GraphNode:
+def _changed_container_node(value: Any, pack: _Pack, *, is_from_setup: bool, is_brief: bool) -> GraphNode:
     """Build the node of a long container that the training loop has changed or created."""
     label = label_of(type(value))
     count = len(value)
@@ -419,7 +446,7 @@ def _changed_container_node(value: Any, *, is_from_setup: bool, is_brief: bool) 
         is_large = count > MAX_BRIEF_ATOMS
 
     if not (is_brief and is_large):
-        node = _record_list_node(value)
+        node = pack(value)
         if node is not None:
             return node
         if count <= MAX_NODES or not has_objects:
@@ -427,34 +454,6 @@ def _changed_container_node(value: Any, *, is_from_setup: bool, is_brief: bool) 
         if is_from_setup:
             return GraphNode(Kind.HIDDEN, label)
     return GraphNode(Kind.LONG, label, data=digest_of_container(value))  # a resume may create it again
-
-
-def _record_list_node(value: Any) -> GraphNode | None:
-    """Build a compact node for a list or deque that starts with many tuples, or unshared dicts, of atoms.
-
-    Returns:
-        None for other values.
-    """
-    if type(value) not in (list, deque) or type(value[0]) not in (dict, tuple):
-        return None
-
-    # A log can be very long, so all loops here run in C.
-    record_type = type(value[0])
-    older = list(itertools.islice(value, len(value) - MAX_SHORT_LENGTH))
-    if record_type is dict:  # stop at the first item that something else references
-        refcounts = map(sys.getrefcount, older)
-        unshared_count = len(list(itertools.takewhile(_UNSHARED_REFCOUNT.__ge__, refcounts)))
-        del older[unshared_count:]
-    if len(older) < 4 * MAX_SHORT_LENGTH or set(map(type, older)) != {record_type}:
-        return None
-
-    fields: Iterable[object] = itertools.chain.from_iterable(older)
-    if record_type is dict:
-        fields = itertools.chain(set().union(*older), itertools.chain.from_iterable(map(dict.values, older)))
-    if not set(map(type, fields)) <= ATOMS:
-        return None
-    items = [values.Records(encode(older)), *itertools.islice(value, len(older), None)]
-    return GraphNode(Kind.OBJECT, label_of(type(value)), items=items, data=getattr(value, "maxlen", None))
 
 
 def _estimate_bytes(container: Any) -> int:

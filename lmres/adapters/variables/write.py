@@ -9,7 +9,8 @@ the baseline of this process (the *new* baseline). A *location* is a variable, a
    calling a constructor. Lists, dicts and tensors are recreated, because the live ones may be rows of a dataset. They
    are only filled in place if a warm-up iteration has attached them to a model, or if a CUDA graph may use them.
 4. Built-in iterators are recreated. A generator is advanced to the captured ``yield`` and then gets its variables.
-5. A library's object is rebuilt from its pickle (``write_pickled``).
+5. A library's object is rebuilt from its pickle (``write_pickled``), and a long container's items from their tables
+   (``write_packed``).
 6. Anything that cannot be restored, such as a withheld string, is left unchanged, and ``compare`` reports it.
 """
 
@@ -52,12 +53,15 @@ from lmres.adapters.variables.nodes import (
     RecordList,
     decode,
     is_node,
+    is_packed,
+    is_summarized,
     same_value,
 )
 from lmres.adapters.variables.opaque import has_opaque_source
 from lmres.adapters.variables.scopes import Scope
 from lmres.adapters.variables.tensors import SHAPE_FIELD, SOURCE_FIELD, TensorNodeData, ValueSource
 from lmres.adapters.variables.walk import WalkResult
+from lmres.adapters.variables.write_packed import PackedWriter
 from lmres.adapters.variables.write_pickled import PickledWriter
 from lmres.adapters.variables.write_tensors import TensorWriter, restore_file
 from lmres.errors import LmresError
@@ -367,6 +371,7 @@ class GraphWriter:
         self._built: dict[int, Any] = {}
         self._model_tensors: dict[int, object] = {}
         self._pickled = PickledWriter(graph, self)
+        self._packed = PackedWriter(graph, self, self._read_block)
         # The remaining attributes describe the current or most recent write.
         self._depth = _Depth.PLAIN
         self._sweep = 0
@@ -375,6 +380,7 @@ class GraphWriter:
         """The node indices of constants and pickles that could not be restored. Another walk would not reveal these."""
         self._restored: dict[int, object] = {}
         self._used_ids: set[int] = set()
+        self._summarized_ids: set[int] = set()
         self._deferred: deque[Callable[[], None]] = deque()
         self._may_build = False  # whether models, optimizers and data loaders may be created
         self._has_moved = False  # whether advancing an iterator has run program code
@@ -405,13 +411,14 @@ class GraphWriter:
         self._depth = _Depth.ALL
         for sweep in range(MAX_SWEEPS):
             self._sweep = sweep
-            restored = self._write(roots)
+            restored = self._write(roots, has_run_program=sweep == 0 or self._has_moved)
             if sweep > 0 and not self._has_moved:
                 break
             new_roots = {
                 name: value for name, value in restored.items() if name[0] != SYNTHETIC_PREFIX and value is not MISSING
             }
             roots = {**roots, **new_roots}
+        self._packed.forget_objects(has_run_program=True)
         return restored
 
     def write_optimizer_aliases(self, roots: Mapping[str, object], states: Mapping[Any, torch.Tensor]) -> None:
@@ -453,6 +460,10 @@ class GraphWriter:
         """Return whether the most recent write used this object to restore a captured node."""
         return id(value) in self._used_ids
 
+    def may_pack(self, container: object) -> bool:
+        """Return False for a container whose items have nodes, and so must be compared one by one after the write."""
+        return id(container) in self._summarized_ids or not self.has_used(container)
+
     def stored_objects(self) -> Iterator[object]:
         """Yield the objects to which the most recent write gave contents from the snapshot."""
         for index, value in self._restored.items():
@@ -465,6 +476,7 @@ class GraphWriter:
     def make(self, part: Part) -> Any:
         """Restore a single part that has no live counterpart, and return the object."""
         self._restored = {}
+        self._packed.forget_objects(has_run_program=True)
         self._depth = max(self._depth, _Depth.OBJECTS)
         return self._restore_fully(part, MISSING)
 
@@ -487,10 +499,12 @@ class GraphWriter:
 
         self._deferred.append(run)
 
-    def _write(self, roots: Mapping[str, object]) -> dict[str, Any]:
+    def _write(self, roots: Mapping[str, object], *, has_run_program: bool = True) -> dict[str, Any]:
         """Run one sweep over the graph at the current depth, and return the restored roots."""
+        self._packed.forget_objects(has_run_program=has_run_program)
         self._restored = {}
         self._used_ids = set()
+        self._summarized_ids = set()
         self._has_moved = False
         self.problems = []
         self.lost = set()
@@ -800,6 +814,10 @@ class GraphWriter:
         is_data_source = is_iterable and not issubclass(cls, (*views.CONTAINERS, torch.nn.Module, type))
         if live is not MISSING and (self._depth is _Depth.ALL or not is_data_source):
             self._deferred.append(lambda: self._fill(node, live, template, baseline))
+            if is_summarized(self._graph, node):
+                self._summarized_ids.add(id(live))
+            if isinstance(live, views.CONTAINERS) and is_packed(self._graph, node):
+                self._packed.defer_fill(index, live)
         return live
 
     def _take_over_queue(self, index: int, live: queue.Queue[object]) -> bool:
@@ -855,7 +873,7 @@ class GraphWriter:
         if view is not None and view.kind in (Kind.STATE, Kind.INERT):
             return
         self._fill_attributes(node, target, view, baseline, is_new=target is not template)
-        if not isinstance(target, views.CONTAINERS):
+        if not isinstance(target, views.CONTAINERS) or is_packed(self._graph, node):
             return
 
         keys, items = self._restore_items(node, view, baseline)
@@ -989,6 +1007,11 @@ class GraphWriter:
             return False
         old, new = (_plain_entries(node) for node in baseline)
         return not self._rules.is_edited("", old, new)
+
+    def _read_block(self, index: int) -> object:
+        if index in self._rules.skipped_nodes:
+            return self._rules.stand_in(index)
+        return self._tensors.stored_values(TensorNodeData(*self._graph[index].data))
 
     # -- tensors -------------------------------------------------------------------------------------------------------
 

@@ -12,15 +12,12 @@ from typing import Any
 import torch
 
 from lmres.adapters.capture.nested import MISSING
-from lmres.adapters.capture.tensors import DTYPES, as_bytes, is_freed, shard_spec_of, unexpand
+from lmres.adapters.capture.tensors import DTYPES, allocate_like, as_bytes, is_freed, shard_spec_of, unexpand
 from lmres.adapters.capture.transfer import copy_all
 from lmres.adapters.variables import names
 from lmres.adapters.variables.baseline import version_of
 from lmres.adapters.variables.nodes import FileNodeData, GraphNode, Kind
 from lmres.adapters.variables.tensors import HAS_GRAD_FN, TensorNodeData, ValueSource
-
-MAX_SPAN_FACTOR = 4
-"""A restored slice keeps its gaps if it then needs at most this many times the memory of its elements."""
 
 
 class TensorWriter:
@@ -129,7 +126,7 @@ class TensorWriter:
         if previous is not None and version == version_of(previous) and (previous is live or not in_place):
             return previous
 
-        source = self._source(info)
+        source = self.stored_values(info)
         is_compatible = isinstance(live, torch.Tensor) and live.dtype == source.dtype and shard_spec_of(live) is None
         with torch.inference_mode(is_compatible and live.is_inference()), torch.no_grad():
             if is_compatible and in_place and (list(live.shape) == info.shape or keeps_shape):
@@ -143,7 +140,8 @@ class TensorWriter:
         self._written[index] = live, version_of(live)
         return live
 
-    def _source(self, info: TensorNodeData) -> torch.Tensor:
+    def stored_values(self, info: TensorNodeData) -> torch.Tensor:
+        """Return the snapshot's own copy of a stored tensor, or the bytes of an array."""
         name, row = info.where
         if row is None:
             return self._stored[name]
@@ -152,7 +150,7 @@ class TensorWriter:
     def _copy_to_device(self, info: TensorNodeData, source: torch.Tensor, live: object) -> torch.Tensor:
         name, _ = info.where
         strides, offset = info.layout or (self._strides.get(name), 0)
-        tensor = _allocate_like(source, strides, offset, _device(info, live))
+        tensor = allocate_like(source, strides, offset, _device(info, live))
         copy_all([tensor], [source])
         if list(tensor.shape) == info.shape:
             return tensor
@@ -194,7 +192,7 @@ class TensorWriter:
         info = TensorNodeData(*node.data)
         if info.source != ValueSource.STORED:
             return live
-        raw = as_bytes(self._source(info))
+        raw = as_bytes(self.stored_values(info))
         if not node.label.startswith("numpy"):
             restored = bytearray(raw) if node.label.endswith("bytearray") else array.array(info.dtype, raw)
             if not in_place:
@@ -216,32 +214,6 @@ def _numpy_dtype(info: TensorNodeData) -> object:
     if info.dtype.startswith("["):
         return sys.modules["numpy"].lib.format.descr_to_dtype(ast.literal_eval(info.dtype))
     return info.dtype
-
-
-def _allocate_like(source: torch.Tensor, strides: list[int] | None, offset: int, device: torch.device) -> torch.Tensor:
-    """Allocate a tensor with the original memory layout, which affects the choice of kernels and thus the rounding.
-
-    If the original overlapped itself or had wide gaps, only the order of its dimensions and its offset are kept.
-    """
-    shape = source.shape
-    if strides is None or source.numel() == 0:
-        return torch.empty(shape, dtype=source.dtype, device=device)
-
-    order = sorted(range(source.dim()), key=strides.__getitem__)
-    packed = [0] * source.dim()
-    span = 1
-    packed_span = 1
-    overlaps = False
-    for dim in order:
-        overlaps |= shape[dim] > 1 and strides[dim] < span
-        span += (shape[dim] - 1) * strides[dim]
-        packed[dim] = packed_span
-        packed_span *= shape[dim]
-    if overlaps or span > MAX_SPAN_FACTOR * packed_span:
-        strides = packed
-        span = packed_span
-    memory = torch.empty(offset + span, dtype=source.dtype, device=device)
-    return memory.as_strided(shape, strides, offset).detach()
 
 
 def _overlap(shape: Sequence[int], other_shape: Sequence[int]) -> tuple[slice, ...]:

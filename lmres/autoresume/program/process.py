@@ -11,6 +11,7 @@ from typing import Any
 import torch
 
 from lmres.adapters.variables.nodes import Graph, Kind, is_node
+from lmres.adapters.variables.packed import map_named_numbers
 from lmres.autoresume.program.clock_analysis import named_children
 
 _EXCLUDED_VARIABLES = re.compile(
@@ -158,6 +159,7 @@ def shift_timestamps(
         return value
 
     _map_named_values(graph, shift)
+    map_named_numbers(graph, shift)
 
 
 def _map_named_values(graph: Graph, convert: Callable[[str, Any], Any]) -> None:

@@ -18,7 +18,7 @@ from lmres.adapters.capture.nested import nested_items
 from lmres.adapters.capture.reshard import Resharding
 from lmres.adapters.variables import locations
 from lmres.adapters.variables.locations import Location, find_locations, keep_live_values, value_at
-from lmres.adapters.variables.nodes import ATOMS, Atom, Kind, PickledNodeData, is_node
+from lmres.adapters.variables.nodes import ATOMS, Atom, Kind, PickledNodeData, is_node, length_of
 from lmres.adapters.variables.tensors import TensorNodeData
 from lmres.adapters.variables.walk import WalkResult
 from lmres.adapters.verification import ranks
@@ -150,7 +150,7 @@ class NewRankValues:
         node = self._graph[location.part[0]]
         if node.kind in (Kind.TENSOR, Kind.ARRAY):
             return next(iter(TensorNodeData(*node.data).shape), 0)
-        return PickledNodeData(*node.data).rows if node.kind is Kind.PICKLED else len(node.items)
+        return PickledNodeData(*node.data).rows if node.kind is Kind.PICKLED else length_of(self._graph, node)
 
     def _move_iterators(self, samples: Location, length: int) -> None:
         """Move the iterators over recomputed samples to the same fraction of them."""

@@ -755,7 +755,7 @@ class ProgramWriter(VariableWriter):
 
         captured = self._captured
         with self._contents.expose_framework_state():
-            walk = self._contents.walk(self._roots(frame, arguments))
+            walk = self._contents.walk(self._roots(frame, arguments), may_pack=self._writer.may_pack)
         captured.reveal_strings(walk.graph)
         differences = compare.merge_reorderings(self._differences(walk.graph, self._findings.unverified))
 
@@ -786,7 +786,7 @@ class ProgramWriter(VariableWriter):
         """Report the objects that a joining replica could not restore. Its plain values may differ from the donor's."""
         captured = self._captured
         with self._contents.expose_framework_state():
-            walk = self._contents.walk(self._roots(frame, arguments))
+            walk = self._contents.walk(self._roots(frame, arguments), may_pack=self._writer.may_pack)
         captured.reveal_strings(walk.graph)
         differences = self._differences(walk.graph)
         lost = [diff for diff in differences if diff.is_unreadable or _is_missing_object(diff)]

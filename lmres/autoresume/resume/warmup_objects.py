@@ -17,7 +17,7 @@ from lmres.adapters.capture.nested import MISSING
 from lmres.adapters.capture.tensors import DTYPES
 from lmres.adapters.loaders.passes import LoaderPosition
 from lmres.adapters.variables import names, views
-from lmres.adapters.variables.nodes import Graph, GraphNode, Kind, is_node
+from lmres.adapters.variables.nodes import PACKED_POOL, Graph, GraphNode, Kind, is_node
 from lmres.adapters.variables.tensors import TensorNodeData, ValueSource
 
 MAX_STAND_IN_ELEMENTS = 1 << 16
@@ -36,15 +36,20 @@ class WarmupObjects:
         self.preserved = {index for index, node in enumerate(graph) if _is_preserved(node)}
         self.preserved |= _stream_nodes(graph, self.preserved)
         self._graph = graph
+        self._blocks = {part[0] for node in graph if node.label == PACKED_POOL for part in node.values}
+        """The stacks of the small tensors and arrays in long containers."""
         self._stand_ins: dict[int, object] = {}
         """By node, so that two variables with the same tensor get the same stand-in."""
 
     def stand_in(self, index: int) -> object:
         """Return the stand-in for a preserved node, or ``MISSING`` if it has none."""
         node = self._graph[index]
-        if index not in self._stand_ins and _has_stand_in(node):
+        if index not in self._stand_ins and self._has_stand_in(index):
             self._stand_ins[index] = _create_stand_in(node)
         return self._stand_ins.get(index, MISSING)
+
+    def _has_stand_in(self, index: int) -> bool:
+        return index in self._blocks or _is_small_and_plain(self._graph[index])
 
     def can_create(self, index: int) -> bool:
         """Return whether an object and all its parts can be built without a constructor."""
@@ -54,7 +59,7 @@ class WarmupObjects:
             current = pending.pop()
             node = self._graph[current]
             is_rebuildable = node.kind in _REBUILDABLE_KINDS and current not in self.preserved
-            if not (is_rebuildable or _has_stand_in(node)):
+            if not (is_rebuildable or self._has_stand_in(current)):
                 return False
             if is_rebuildable and _is_from_loop(node):  # an object of the setup already has its parts
                 children = {part[0] for part in (*node.values, *(node.keys or ()), *node.items) if is_node(part)}
@@ -100,7 +105,7 @@ def _is_iterable_dataset(node: GraphNode) -> bool:
     return isinstance(cls, type) and issubclass(cls, torch.utils.data.IterableDataset)
 
 
-def _has_stand_in(node: GraphNode) -> bool:
+def _is_small_and_plain(node: GraphNode) -> bool:
     is_numpy_array = node.kind is Kind.ARRAY and node.label == "numpy:ndarray"
     if not (node.kind is Kind.TENSOR or is_numpy_array) or not _is_from_loop(node):
         return False

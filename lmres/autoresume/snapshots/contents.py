@@ -229,7 +229,12 @@ class ProgramContents(StateContents):
             for index, obj in enumerate(objects)
         }
 
-    def walk(self, roots: Mapping[str, object], assumptions: list[DeviceAssumption] | None = None) -> WalkResult:
+    def walk(
+        self,
+        roots: Mapping[str, object],
+        assumptions: list[DeviceAssumption] | None = None,
+        may_pack: Callable[[object], bool] = lambda container: True,
+    ) -> WalkResult:
         """Build the object graph that is reachable from ``roots``.
 
         The graph only refers to model and optimizer tensors, because their values are captured separately.
@@ -237,6 +242,7 @@ class ProgramContents(StateContents):
         Args:
             roots: The scopes and objects to start from, by name.
             assumptions: If given, receives assumptions about device values. See ``Collector.collect``.
+            may_pack: See ``variables.walk``.
         """
         objects = self._engine.objects
         modules = objects.modules()
@@ -266,6 +272,7 @@ class ProgramContents(StateContents):
             scratch=scratch,
             excluded=excluded,
             guesses=assumptions,
+            may_pack=may_pack,
         )
         if torch.cuda.is_initialized():
             wait_for_streams([obj for obj in walked.objects if issubclass(type(obj), torch.cuda.Stream)])

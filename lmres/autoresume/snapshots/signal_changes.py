@@ -14,7 +14,7 @@ from typing import Any
 
 from lmres.adapters.capture.nested import MISSING
 from lmres.adapters.runtime.signals import SIGNAL_EXPIRY_STEPS, SignalDeferrer
-from lmres.adapters.variables.nodes import GraphNode, Kind, is_node, same_value
+from lmres.adapters.variables.nodes import GraphNode, Kind, is_node, length_of, same_value
 from lmres.adapters.variables.scopes import Scope, scopes
 from lmres.adapters.variables.walk import WalkResult
 from lmres.autoresume.program.engine import ProgramEngine
@@ -177,7 +177,7 @@ class SignalChangeTracker:
 def _nodes_by_owner(walked: WalkResult) -> Iterator[tuple[tuple[int, str], GraphNode]]:
     """Yield the graph nodes of scopes and small objects, each with a key that is stable across walks."""
     for obj, node in zip(walked.objects[1:], walked.graph[1:], strict=True):
-        if node.kind in (Kind.SCOPE, Kind.OBJECT) and len(node.items) <= MAX_ITEMS:
+        if node.kind in (Kind.SCOPE, Kind.OBJECT) and length_of(walked.graph, node) <= MAX_ITEMS:
             if type(obj) is not Scope:
                 owner = obj
             elif obj.names is None:

@@ -119,8 +119,7 @@ def test_a_restored_array_stays_in_snapshots_although_the_setup_has_loaded_the_s
 
 def test_a_changed_container_beyond_the_limit_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(walk, "MAX_NODES", 1000)
-    make, change, _ = FEW_CHANGES["objects"]
-    (difference,) = carry(make, change).differences
+    (difference,) = carry(lambda: [{number} for number in range(5000)], put).differences  # sets are not packed
     assert not difference.is_from_setup and "could not be restored" in str(difference)
 
 

@@ -48,7 +48,7 @@ class Program:
         print(*writer.problems)  # shown if a test fails
         for value in writer.stored_objects():
             self.baseline.mark_changed(value)
-        now = walk(self.roots, self.baseline).graph
+        now = walk(self.roots, self.baseline, may_pack=writer.may_pack).graph
         return list(compare.differences(graph, first, now, lost=writer.lost))
 
 
