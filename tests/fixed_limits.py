@@ -35,6 +35,11 @@ LIMITS = {
         "outputs.guard:MAX_COPY_BYTES": "largest output that is copied while a command names it",
         "outputs.appends:MAX_FILES": "newest outputs of a rank whose lengths a snapshot stores",
     },
+    "Variables in a snapshot": {
+        "adapters.variables.walk:MAX_NODES": "objects, not counting numbers, short strings and packed items",
+        "adapters.capture.packed_format:MIN_ITEMS": "length from which a list, deque or dict of plain data is packed",
+        "adapters.capture.packed_format:MAX_ROW_BYTES": "largest array or tensor in such a container",
+    },
     "Detection": {
         "scout.hangs.timeout:AUTO_MIN_MS": "short hang timeout, before it adapts to the program",
         "scout.hangs.timeout:LONG_TIMEOUT_MIN_MS": "long hang timeout, before it adapts to the program",

@@ -183,7 +183,7 @@ class Packer(abc.ABC):
             return self._leaves(values)
 
     def _leaves(self, values: list[Any]) -> Sequence[int]:
-        if type(values[0]) is not str and type(values[0]) not in _NUMBERS:
+        if type(values[0]) not in _NUMBERS:
             self.check_leaves(values)
         self.leaves += values
         return self._append(tables.Leaves(len(values)))

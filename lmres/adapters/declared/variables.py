@@ -90,8 +90,10 @@ def _children(obj: Any) -> Iterable[Variable]:
     if issubclass(cls, dict):
         items = list(islice(dict.items(obj), MAX_ITEMS))
         return ((f"[{key!r}]", value) for key, value in items if type(key) in SCALARS)
-    if cls in (list, tuple, deque):
-        return ((f"[{index}]", value) for index, value in enumerate(list(islice(obj, MAX_ITEMS))))
+    is_named_tuple = issubclass(cls, tuple) and hasattr(cls, "_fields")
+    if cls in (list, tuple, deque) or is_named_tuple:
+        first_items = list(islice(tuple.__iter__(obj) if is_named_tuple else obj, MAX_ITEMS))
+        return ((f"[{index}]", value) for index, value in enumerate(first_items))
     if issubclass(cls, torch.nn.Module):
         tables = (vars(obj).get(name, {}) for name in ("_parameters", "_buffers", "_modules"))
         return ((f".{name}", value) for table in tables for name, value in table.items())

@@ -87,6 +87,8 @@ class Pool(Packer):
         self._walked_ids = walked_ids
         self._tensor_collector = tensors
         self._add_to_walk = add_to_walk
+        self._owner: int | None = None
+        """The baseline's node of the container that is being packed."""
 
     def pack(self, container: Any) -> GraphNode | None:
         """Return the view of a container with runs in place of its contents, or None if it cannot be packed."""
@@ -102,6 +104,7 @@ class Pool(Packer):
         length = len(node.items)
         node.items = node.keys = None  # type: ignore[assignment]  # these references would make all items look shared
         known_tables = len(self.mutables)
+        self._owner = self._baseline.index_of(container)
         columns = self.add(*_contents_of(container))
         if columns is None:
             return None
@@ -170,6 +173,8 @@ class Pool(Packer):
 
     def check_leaves(self, leaves: list[Any]) -> None:
         cls = type(leaves[0])
+        if cls is str and self._baseline.strings.withholds_any(leaves, self._owner):
+            raise Unpackable("a withheld string may be missing after a resume, which must only affect its location")
         if values.is_immutable_class(cls):
             return
         if issubclass(cls, torch.Tensor) or len(self._known_ids(leaves)) < len(leaves):

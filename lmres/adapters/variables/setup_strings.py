@@ -57,6 +57,13 @@ class SetupStrings:
         self._by_owner = _placeholders_by_owner(baseline, must_withhold)
         _exclude_generators_own_strings(baseline, self._by_owner, named)
 
+    def withholds_any(self, texts: Collection[str], owner: int | None) -> bool:
+        """Return whether one of these strings gets a placeholder, given the baseline's node of their holder, if any."""
+        if owner in self._by_owner and not self._by_owner[owner].keys().isdisjoint(texts):
+            return True
+        has_credentials = self._credentials.has_any
+        return has_credentials and bool(self._credentials.found_in("\0".join(texts).encode(errors="surrogatepass")))
+
     def encode(self, graph: Graph, *, is_baseline: bool = False) -> bytes:
         """Serialize a graph, or the baseline itself, with placeholders."""
         concealed = self._conceal_by_owner(graph, {}, is_baseline=is_baseline)

@@ -393,3 +393,10 @@ def test_a_newer_checkpoint_of_the_program_survives_enable(trainer, tmp_path):
     succeeded(trial.live("clean", "jobs", arguments=("stream", "saves", "15")))
     life = succeeded(trial.live("clean", "jobs", arguments=("stream", "saves", "enable"), **files))
     assert lines(life, "start")[-1] == "start 15" and life.last_words == trial.clean().last_words
+
+
+@both_modes
+@pytest.mark.parametrize("row", ["arrays", "tensors", "records"])
+def test_a_registered_replay_buffer_is_restored(nursery: Nursery, tmp_path, row, resume):
+    trial = Trial(nursery, tmp_path, "replay_buffer.py", row, "registered", env={"KIT_SESSION": "1"})
+    resumes_exactly(trial, 3, 7, resume=resume)

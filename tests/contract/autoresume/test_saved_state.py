@@ -89,3 +89,9 @@ def test_a_repeated_save_does_not_disown_a_later_checkpoint() -> None:
     for step in (30, 40, 30):
         record.record_save(step)
     assert [OwnCheckpoints(written[-1], print).is_of_run(33, step) for step in (40, 50)] == [True, False]
+
+
+@pytest.mark.parametrize("row", ["arrays", "tensors", "records"])
+def test_a_replay_buffer_is_restored_with_its_shared_observations(program: Start, row: str) -> None:
+    """While it grows, and once it is full."""
+    program("replay_buffer.py", row).is_exact(3, 7)

@@ -21,3 +21,17 @@ def test_it_comes_back_bitwise(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, 
     with nursery_with(["torchao.optim", *["fakecuda"] * (device == "cuda")], PYTHON) as nursery:
         for kind in kinds.split():
             Trial(nursery, tmp_path / kind, "whole_state.py", kind, device).is_exact(5)
+
+
+@pytest.mark.parametrize("resume", ["auto", "declared"])
+def test_a_replay_buffer_on_the_device_comes_back(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, resume: str) -> None:
+    monkeypatch.setenv("PYTHONPATH", kit.ON_DEVICE["PYTHONPATH"])
+    arguments = ["tensors", "cuda", *["registered"] * (resume == "declared")]
+    with nursery_with(["fakecuda"], Path(sys.executable)) as nursery:
+        trial = Trial(
+            nursery, tmp_path, "replay_buffer.py", *arguments, env={"KIT_SESSION": "1", "FAKECUDA_NOISE": "0"}
+        )
+        recorded = trial.recorded(5, resume=resume)
+        resumed = trial.resumed(5, resume=resume)
+    assert resumed.level == ("exact", ""), resumed.err
+    assert resumed.last_words == recorded.last_words != [""]
