@@ -213,6 +213,12 @@ def allocate_like(source: torch.Tensor, strides: list[int] | None, offset: int, 
     """Allocate a tensor with the original memory layout, which affects the choice of kernels and thus the rounding.
 
     If the original overlapped itself or had wide gaps, only the order of its dimensions and its offset are kept.
+
+    Args:
+        source: Provides the shape and the dtype.
+        strides: The original strides, or None for a contiguous tensor.
+        offset: The number of elements between an aligned address and the first element.
+        device: Where to allocate the tensor.
     """
     shape = source.shape
     if strides is None or source.numel() == 0:

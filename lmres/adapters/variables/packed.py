@@ -102,7 +102,8 @@ class Pool(Packer):
             return None  # the walk replaces ids with references
 
         length = len(node.items)
-        node.items = node.keys = None  # type: ignore[assignment]  # these references would make all items look shared
+        node.items = ()  # these references would make all items look shared
+        node.keys = None
         known_tables = len(self.mutables)
         self._owner = self._baseline.index_of(container)
         columns = self.add(*_contents_of(container))
