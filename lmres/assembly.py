@@ -94,9 +94,16 @@ def _start_metrics(options: AgentOptions, policy: Policy, node_id: str, address:
     port = policy.observe.prometheus_port
     if not port and not any(name.startswith("OTEL_EXPORTER_OTLP_") for name in os.environ):
         return None
+    from lmres.observer.client import Observer, RunAddress
     from lmres.observer.exporter import AgentMetrics
 
-    return AgentMetrics(run_id=options.run_id, node_id=node_id, port=port, address=address, ports=options.ports)
+    def connect() -> Observer:
+        run = RunAddress(options.endpoint, options.run_id, {"store_type": options.store.type})
+        return Observer(run, ObserverStore(options.store, uuid.uuid4().hex))
+
+    return AgentMetrics(
+        run_id=options.run_id, node_id=node_id, port=port, address=address, ports=options.ports, connect=connect
+    )
 
 
 def _start_history(options: AgentOptions, directory: str, store: Store) -> HistorySink:

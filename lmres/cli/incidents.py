@@ -11,7 +11,16 @@ from lmres.cli.command import input_path, write_file
 from lmres.cli.output import CommandOutput
 from lmres.cli.run_selection import add_history_option, add_run_options, resolve_run_id, select_run
 from lmres.cli.status import unreadable_lines
-from lmres.cli.text import format_optional, format_seconds, format_table, output_width, truncate, wrap, wrap_item
+from lmres.cli.text import (
+    format_optional,
+    format_seconds,
+    format_table,
+    format_timestamp,
+    output_width,
+    truncate,
+    wrap,
+    wrap_item,
+)
 from lmres.dashboard.page import build_page
 from lmres.dashboard.trace import build_trace
 from lmres.errors import ConfigError
@@ -20,7 +29,7 @@ from lmres.observer.client import Observer
 from lmres.observer.clocks import compare_clocks
 from lmres.observer.event_files import read_events
 from lmres.observer.events import incidents_of_jobs, split_into_jobs
-from lmres.observer.history import format_lost_steps
+from lmres.observer.history import MAX_NUMBER, format_lost_steps
 from lmres.observer.incidents import (
     PENDING,
     Incident,
@@ -32,6 +41,7 @@ from lmres.observer.incidents import (
 )
 from lmres.observer.jobs import earlier_incidents, with_recorded_incidents
 from lmres.observer.run import Unreadable, unreadable_records
+from lmres.observer.status import build_status
 from lmres.policy.messages import format_value
 from lmres.rendezvous.phases import PHASES, START_PART_ADVICE
 from lmres.system.formatting import join_truncated
@@ -85,14 +95,25 @@ def render_list(incidents: Sequence[Incident], width: int) -> list[str]:
     """Format the incidents as a table with one row each."""
     rows = [["ID", "CLASS", "ACTION", "TOTAL", "LEVEL", "LOST", "FIRST CAUSE"]]
     for incident in incidents:
-        total = "-" if incident.total_s is None else f"{incident.total_s:.2f} s"
+        total = format_cost(incident)
         rows.append([incident.name, incident.kind, incident.action, total, *level_cells(incident), incident.cause])
     return format_table(rows, width=width, shrink=(6,))
 
 
+def format_cost(incident: Incident) -> str:
+    """Return the table cell for the time that an incident has cost, including its repeated steps."""
+    if incident.cost_s is not None:
+        return f"{incident.cost_s:.2f} s"
+    return "-" if incident.total_s is None else f"> {incident.total_s:.2f} s"
+
+
 def level_cells(incident: Incident) -> tuple[str, str]:
     """Return the table cells for an incident's resume level and lost steps."""
-    steps_lost = format_optional(incident.steps_lost)
+    steps_lost = (
+        f">= {incident.least_steps_lost}" if incident.least_steps_lost else format_optional(incident.steps_lost)
+    )
+    if incident.result == "no_progress":
+        return "no new step", steps_lost
     if incident.level:
         return incident.level, steps_lost
     if incident.result == "failed":
@@ -103,6 +124,10 @@ def level_cells(incident: Incident) -> tuple[str, str]:
 def render_timeline(incident: Incident, width: int) -> list[str]:
     """Format the evidence, the plan and the phases of one incident."""
     lines = _result_lines(incident, width)
+    if incident.is_job_lost:
+        lost = incident.least_steps_lost
+        cost = f"at least {format_lost_steps(lost)}" if lost else "lost steps not known"
+        return [*lines, *wrap_item(f"{incident.cause}; {cost}", width, depth=2)]
 
     lines += ["", f"  evidence, in order of arrival ({len(incident.evidence)})"]
     for observation in incident.evidence:
@@ -153,6 +178,8 @@ def _rank0_output_lines(incident: Incident, width: int) -> list[str]:
 
 
 def _describe_outcome(incident: Incident) -> str:
+    if incident.is_job_lost:
+        return "the run continued in a new job"
     if not incident.starts_workers:
         if incident.action == "stop":
             return "the run was stopped"
@@ -161,6 +188,8 @@ def _describe_outcome(incident: Incident) -> str:
         return "the other replicas continue"
     if incident.result == "failed":
         return "no step completed before the next incident"
+    if incident.result == "no_progress":
+        return "failed again before a new step"
     if incident.result is None or incident.total_s is None:
         return "no step reported yet"
     return f"{incident.result} in {incident.total_s:.2f} s"
@@ -168,9 +197,14 @@ def _describe_outcome(incident: Incident) -> str:
 
 def _result_lines(incident: Incident, width: int) -> list[str]:
     title = f"incident {incident.name}: {incident.kind}"
-    if incident.action != incident.kind:
+    if incident.action != incident.kind and not incident.is_job_lost:
         title += f", {incident.action}"
     lines = [truncate(f"{title}, {_describe_outcome(incident)}", width)]
+    if incident.failure_time is not None and 0 <= incident.failure_time < MAX_NUMBER:
+        text = f"at {format_timestamp(incident.failure_time)}"
+        if incident.result in ("recovered", "restarted") and incident.cost_s not in (None, incident.total_s):
+            text += f"; it cost {format_cost(incident)} with the repeated steps"
+        lines += wrap_item(text, width, depth=2)
 
     if incident.level is not None or incident.level_reason:
         text = f"level {incident.level or 'not known'}"
@@ -376,7 +410,7 @@ def execute(arguments: argparse.Namespace, output: CommandOutput) -> int:
         history = read_history(arguments.checkpoints, resolve_run_id(arguments, os.environ))
         *earlier, newest = history.jobs
         run_id = newest.run_id
-        incidents = [*earlier_incidents(earlier), *newest.incidents]
+        incidents = [*earlier_incidents(earlier, newest.status), *newest.incidents]
         problems = history.unreadable
         num_removed = sum(job.removed for job in history.jobs)
     elif arguments.events:
@@ -394,7 +428,8 @@ def execute(arguments: argparse.Namespace, output: CommandOutput) -> int:
         view = snapshot.view
         history = history_of_live_run(view.config, run_id)
         stored = on_displayed_clock(incidents_of_run(view), compare_clocks(view, {}))
-        incidents = with_recorded_incidents(stored, history.jobs, view.config.token if view.config else "")
+        token = view.config.token if view.config else ""
+        incidents = with_recorded_incidents(stored, history.jobs, token, build_status(snapshot, {}))
         problems = (*unreadable_records(snapshot), *history.unreadable)
         num_restored = sum(incident.job is None for incident in incidents) - len(stored)
         num_removed = max(0, removed_incident_count(view) - num_restored)

@@ -26,6 +26,7 @@ from lmres.gemini.protocol.lag import MeasuredLag
 from lmres.gemini.protocol.link_summary import describe_links
 from lmres.observer.client import Observer, RunAddress
 from lmres.observer.history import LossHistory, StepHistory, format_lost_steps
+from lmres.observer.jobs import with_lost_steps
 from lmres.observer.last_resume import LastResume
 from lmres.observer.run import TERMINAL_STATES, Unreadable
 from lmres.observer.status import NodeStatus, ReplicaStatus, RunStatus
@@ -41,6 +42,9 @@ CHART_ROWS = 4
 CHART_GLYPHS = "_-'"
 """Glyphs for the three heights within a chart row. They are ASCII, so that any terminal or log can display them."""
 MAX_RECENT_INCIDENTS = 5
+MAX_BRIEF_INCIDENTS = 3
+STALE_HEARTBEAT_S = 3.0
+"""Heartbeat age above which a node needs attention."""
 COST_PARTS = {
     "steps": "monitoring",
     "captures": "snapshots",
@@ -49,7 +53,7 @@ COST_PARTS = {
     "beside": "the agent",
 }
 INTERVAL_REASONS: dict[IntervalReason, str] = {
-    "unmeasured": "this cost is still being measured",
+    "unmeasured": "the cost of a snapshot is still being measured",
     "failures": "a failure is expected every {between}, so this interval minimizes the lost time",
     "corruption": "failures are rare, but replicas are compared at least every ten minutes",
     "files": "each checkpoint needs a new snapshot (checkpoint.durable)",
@@ -62,37 +66,101 @@ INTERVAL_REASONS: dict[IntervalReason, str] = {
 _LABEL_WIDTH = 12
 
 
-def render_status(run: RunAddress, status: RunStatus, width: int) -> str:
-    """Format the status as text."""
+def render_status(run: RunAddress, status: RunStatus, width: int, *, verbose: bool = True) -> str:
+    """Format the status as text. The first paragraph says whether the run is healthy, and what a failure would lose."""
+    lines = _head_lines(run, status, width)
+    lines += _detail_lines(status, width) if verbose else _brief_lines(status, width)
+
+    rejections = [f"{node.node_id} on host {node.host}: {node.reason}" for node in status.refused]
+    findings = [f"{finding.failure_class}: {finding.detail}" for finding in status.findings]
+    lines += bullet_section("could not join", rejections, width)
+    lines += bullet_section("reported", findings, width)
+    lines += unreadable_lines(status.unreadable, width)
+
+    gaps = [] if status.state in TERMINAL_STATES else [gap for gap in status.not_covered if gap not in status.warnings]
+    if verbose:
+        lines += bullet_section("not covered", gaps, width)
+    elif gaps:
+        lines += ["", f"--verbose shows the details, and {pluralize(len(gaps), 'risk')} that this setup does not cover"]
+    return "\n".join(lines)
+
+
+def _labeled(label: str, text: str, width: int) -> list[str]:
+    return wrap(text, width=width, indent=label.ljust(_LABEL_WIDTH), hanging=" " * _LABEL_WIDTH)
+
+
+def _head_lines(run: RunAddress, status: RunStatus, width: int) -> list[str]:
     lines = wrap(f"run {run.run_id} at {run.endpoint}: {format_state(status)}", width=width)
-    for text in (status.reason, status.advice):
+    is_reason_obvious = status.state == "running" and status.reason == "training is running"
+    for text in ("" if is_reason_obvious else status.reason, status.advice):
         if text:
             lines += wrap(text, width=width, indent="  ")
     if status.stop_requested is not None and status.state not in (*TERMINAL_STATES, "stopping"):
         lines += wrap(f"stop requested: {status.stop_requested}", width=width, indent="  ")
+
+    if status.step is not None:
+        lines += _labeled("step", str(status.step), width)
+    if status.risks is not None:
+        lines += _labeled("a failure", status.risks.failure.describe(), width)
+        lines += _labeled("a lost job", status.risks.lost_job.describe(), width)
+    elif status.state in (*TERMINAL_STATES, "unknown"):
+        lines += _labeled("restorable", f"{status.restorable_step or 'no step'} (in files)", width)
     for warning in status.warnings:
         lines += wrap(warning, width=width, indent="! ", hanging="  ")
+    return lines
 
-    lines += ["", *_summary_lines(status, width), ""]
+
+def _brief_lines(status: RunStatus, width: int) -> list[str]:
+    """Format the last resume and incidents, and the nodes. A large run shows only those that need attention."""
+    lines = [""]
+    if status.state == "unknown" and status.history.time is not None:
+        lines += _labeled("time", format_timestamp(status.history.time), width)
+    if status.replicas:
+        lines += _labeled("mode", format_mode(status), width)
+    if status.min_nodes is not None:
+        lines += _labeled("world size", _format_world_size(status, status.min_nodes), width)
+    code = status.code
+    if code is not None and (len(code.versions) > 1 or (code.pinned is not None and code.pinned.num_differing)):
+        lines += _labeled("code", format_code(code), width)
+    if status.way_back.generation is not None:
+        lines += _labeled("resume", format_resume(replace(status.way_back, proved_by="")), width)
+    lines += _recent_incident_lines(status.history, width, MAX_BRIEF_INCIDENTS)
+
+    nodes: Sequence[NodeStatus] = status.nodes
+    if len(nodes) > MAX_LISTED:
+        nodes = [node for node in nodes if needs_attention(node)][:MAX_LISTED]
+    elif status.replicas:
+        lines += ["", *replica_lines(status, width)[:-1]]
+    if nodes:
+        lines += ["", *_node_table(nodes, width), *_node_note_lines(nodes, width)]
+    if num_omitted := len(status.nodes) - len(nodes):
+        lines += [f"and {num_omitted} more" if nodes else f"none of the {num_omitted} nodes needs attention"]
+    if status.state not in (*TERMINAL_STATES, "unknown"):
+        lines += _worker_pid_lines([node for node in nodes if node.role != "gone"], width)[1:]
+    return lines
+
+
+def _detail_lines(status: RunStatus, width: int) -> list[str]:
+    lines = ["", *_summary_lines(status, width), ""]
     lines += chart_lines(status.history, width)
     lines += replica_lines(status, width)
     lines += _node_lines(status, width)
     lines += _cost_lines(status, width)
     if status.code is not None:
         lines += code_sections(status.code, width)
-
-    rejections = [f"{node.node_id} on host {node.host}: {node.reason}" for node in status.refused]
-    findings = [f"{finding.failure_class}: {finding.detail}" for finding in status.findings]
     if status.state not in TERMINAL_STATES:
         lines += bullet_section("hang timeouts", _hang_timeout_lines(status.nodes), width)
-    lines += bullet_section("workers", _worker_details(status.nodes), width)
-    lines += bullet_section("could not join", rejections, width)
-    lines += bullet_section("reported", findings, width)
-    if status.state not in TERMINAL_STATES:
-        coverage_gaps = [text for text in status.not_covered if text not in status.warnings]
-        lines += bullet_section("not covered", coverage_gaps, width)
-    lines += unreadable_lines(status.unreadable, width)
-    return "\n".join(lines)
+    return lines + bullet_section("workers", _worker_details(status.nodes), width)
+
+
+def needs_attention(node: NodeStatus) -> bool:
+    if node.role == "gone":
+        return False
+    has_problem = bool(node.reason or node.unprotected or node.differences)
+    is_unresponsive = node.heartbeat_age_s is not None and node.heartbeat_age_s > STALE_HEARTBEAT_S
+    is_excluded = node.role in ("quarantined", "drained")
+    is_replica_down = node.replica_state not in (None, "training", "finished")
+    return has_problem or is_unresponsive or is_excluded or is_replica_down
 
 
 def _hang_timeout_lines(nodes: Sequence[NodeStatus]) -> list[str]:
@@ -129,7 +197,7 @@ def format_state(status: RunStatus, state: str | None = None) -> str:
 
 def _summary_lines(status: RunStatus, width: int) -> list[str]:
     def labeled(label: str, text: str) -> list[str]:
-        return wrap(text, width=width, indent=label.ljust(_LABEL_WIDTH), hanging=" " * _LABEL_WIDTH)
+        return _labeled(label, text, width)
 
     lines = []
     if status.history.time is not None:
@@ -147,15 +215,11 @@ def _summary_lines(status: RunStatus, width: int) -> list[str]:
 
     if status.code is not None:
         lines += labeled("code", format_code(status.code))
-    if status.step is not None:
-        lines.append(f"step        {status.step}")
     if status.losses is not None:
         lines += labeled("loss", format_loss(status.losses))
     if plan is not None and plan.skipped:
         lines += labeled("left out", format_step_ranges(plan.skipped))
 
-    if status.state in (*TERMINAL_STATES, "unknown"):
-        lines.append(f"restorable  {status.restorable_step or 'no step'} (in files)")
     if status.lag is not None:
         text = f"{format_lag(status.lag)}; a step is safe {status.lag.safe_after_s:.2f} s after its capture"
         lines += labeled("lag", text)
@@ -250,6 +314,10 @@ def format_resume(resume: LastResume) -> str:
         details += f", {resume.total_s:.2f} s"
     if resume.steps_lost is not None:
         details += f", {format_lost_steps(resume.steps_lost)}"
+    elif resume.least_steps_lost:
+        details += f", at least {format_lost_steps(resume.least_steps_lost)}"
+    elif resume.level != "failed":
+        details += ", lost steps not known"
 
     text = f"{resume.level} on the last attempt ({details})"
     if resume.reason:
@@ -271,22 +339,15 @@ def format_loss(losses: LossHistory) -> str:
 
 
 def format_lag(lag: MeasuredLag) -> str:
-    """Format the most training time and steps that a fault would recently have cost."""
-    return f"up to {lag.lag_s:.1f} s, {pluralize(lag.lag_steps, 'step')}"
+    """Format the most steps that a fault would recently have cost, and their duration."""
+    return f"{pluralize(lag.lag_steps, 'step')} ({lag.lag_s:.1f} s) at the recent worst"
 
 
 def _node_lines(status: RunStatus, width: int) -> list[str]:
     if not status.nodes:
         return ["no node has registered"]
 
-    lines = _node_table(status.nodes, width)
-    for node in status.nodes:
-        if node.reason:
-            text = f"{node.node_id}: {node.reason}"
-            if node.taken_out:
-                text += f"; to use it again: lmres readmit {node.node_id}"
-            lines += wrap_item(text, width, depth=2)
-
+    lines = [*_node_table(status.nodes, width), *_node_note_lines(status.nodes, width)]
     live_nodes = [node for node in status.nodes if node.role != "gone"]
     distinct_kernels = {node.kernel for node in live_nodes if node.kernel}
     if len(distinct_kernels) > 1:  # Mixed kernel versions can cause stragglers and failing collectives.
@@ -298,6 +359,17 @@ def _node_lines(status: RunStatus, width: int) -> list[str]:
     lines += _worker_pid_lines(live_nodes, width)
     lines += _warm_worker_lines(live_nodes, status.local_world_size, width)
     lines += _vault_lines(live_nodes, width, is_recovering=status.state == "recovering")
+    return lines
+
+
+def _node_note_lines(nodes: Sequence[NodeStatus], width: int) -> list[str]:
+    lines = []
+    for node in nodes:
+        if node.reason:
+            text = f"{node.node_id}: {node.reason}"
+            if node.taken_out:
+                text += f"; to use it again: lmres readmit {node.node_id}"
+            lines += wrap_item(text, width, depth=2)
     return lines
 
 
@@ -429,7 +501,8 @@ def _describe_overhead(status: RunStatus) -> list[str]:
         return [
             f"protection has cost {status.startup_cost_s:.2f} s in the first steps; its steady cost is not known yet"
         ]
-    listed = ", ".join(f"{name} {status.cost_parts.get(source, 0.0):.1%}" for source, name in COST_PARTS.items())
+    parts = status.cost_parts
+    listed = ", ".join(f"{name} {parts[source]:.1%}" for source, name in COST_PARTS.items() if source in parts)
     notes = [f"protection costs {status.cost_share:.1%} of the time: {listed}"]
     if status.startup_cost_s is not None:
         notes.append(f"it also cost {status.startup_cost_s:.2f} s once, in the workers' first steps")
@@ -455,11 +528,13 @@ def _cost_lines(status: RunStatus, width: int) -> list[str]:
         budget=budget_text, between=format_duration(interval.between_failures_s)
     )
     verb = "is assumed to cost" if interval.is_cost_assumed else "costs"
-    notes = [
-        f"why: a snapshot {verb} {1000 * interval.cost_s:.1f} ms, and {reason}",
-        f"a failure costs a restart and {format_duration(lost_work_s)} of work on average",
-        *_describe_overhead(status),
-    ]
+    cost = f"a snapshot {verb} {1000 * interval.cost_s:.1f} ms, and " if interval.cost_s else ""
+    notes = [f"why: {cost}{reason}"]
+    title = f"a snapshot every {_format_step_interval(interval.steps)}"
+    if interval_s:  # 0 until the steps are measured
+        title += f" ({format_duration(interval_s)})"
+        notes.append(f"a failure costs a restart and {format_duration(lost_work_s)} of work on average")
+    notes += _describe_overhead(status)
 
     has_comparisons = status.replayed_share or any(vault.verified_step for vault in vaults)
     if status.replayed_share is not None and interval.replay_steps and has_comparisons:
@@ -469,13 +544,10 @@ def _cost_lines(status: RunStatus, width: int) -> list[str]:
             f"and a layer is replayed every {_format_step_interval(replay_steps)}"
         )
         pass_steps = replay_steps * max(choice.replay_parts for choice in choices)
-        if pass_steps:
+        if pass_steps and interval.step_s:
             notes.append(f"replaying the whole model takes {format_duration(pass_steps * interval.step_s)}")
 
-    lines = [
-        "",
-        *wrap(f"a snapshot every {_format_step_interval(interval.steps)} ({format_duration(interval_s)})", width=width),
-    ]
+    lines = ["", *wrap(title, width=width)]
     for note in notes:
         lines += wrap_item(note, width, depth=2)
     return lines
@@ -553,7 +625,7 @@ def chart_lines(history: StepHistory, width: int) -> list[str]:
     for label, row in zip(labels, rows, strict=True):
         lines.append(f"{label:>{label_width}} |{''.join(row)}".rstrip())
     lines += _time_axis_lines(history, num_columns, indent=" " * label_width)
-    lines += _recent_incident_lines(history, width)
+    lines += _recent_incident_lines(history, width, MAX_RECENT_INCIDENTS)
     return [*lines, ""]
 
 
@@ -587,8 +659,8 @@ def _time_axis_lines(history: StepHistory, num_columns: int, *, indent: str) -> 
     return [f"{indent} +{''.join(axis)}", f"{indent}  {start_label}{end_label}"]
 
 
-def _recent_incident_lines(history: StepHistory, width: int) -> list[str]:
-    recent = history.interruptions[-MAX_RECENT_INCIDENTS:]
+def _recent_incident_lines(history: StepHistory, width: int, limit: int) -> list[str]:
+    recent = history.interruptions[-limit:]
     if not recent:
         return []
 
@@ -604,21 +676,33 @@ def _recent_incident_lines(history: StepHistory, width: int) -> list[str]:
 
 
 def configure(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument(
+        "-v",
+        "--verbose",
+        action="store_true",
+        help="also show all nodes, the chart of steps, memory, costs, timeouts, and the risks that are not covered",
+    )
     add_history_option(parser)
     add_run_options(parser)
 
 
 def execute(arguments: argparse.Namespace, output: CommandOutput) -> int:
     if arguments.checkpoints is not None:
-        from lmres.observer.archive import read_history  # a live status needs no storage
+        from lmres.observer.archive import read_history  # most live statuses need no storage
 
-        job = read_history(arguments.checkpoints, resolve_run_id(arguments, os.environ)).jobs[-1]
+        *earlier, job = read_history(arguments.checkpoints, resolve_run_id(arguments, os.environ)).jobs
         run = RunAddress(job.endpoint, job.run_id, {"store_type": job.store_type})
-        status = job.recorded_status
+        status = with_lost_steps(job.recorded_status, earlier)
     else:
         run = select_run(arguments)
         with Observer(run) as observer:
             status = observer.status()
+            if status.way_back.is_job_start and (config := observer.read().view.config) is not None:
+                from lmres.observer.archive import history_of_live_run
+
+                jobs = history_of_live_run(config, run.run_id).jobs
+                status = with_lost_steps(status, [job for job in jobs if job.token != config.token])
     address = {"run_id": run.run_id, "endpoint": run.endpoint, "store_type": run.store.type}
-    output.emit(address | msgspec.to_builtins(status), render_status(run, status, output_width()))
+    text = render_status(run, status, output_width(), verbose=arguments.verbose)
+    output.emit(address | msgspec.to_builtins(status), text)
     return 0

@@ -19,9 +19,10 @@ import msgspec
 
 from lmres.cli import status as status_format
 from lmres.cli.code_status import format_code
-from lmres.cli.incidents import level_cells
+from lmres.cli.incidents import format_cost, level_cells
 from lmres.cli.output import CommandOutput
 from lmres.cli.run_selection import add_run_options, select_run
+from lmres.cli.status import needs_attention
 from lmres.cli.text import format_optional, format_table, format_timestamp, truncate, wrap
 from lmres.errors import ConfigError
 from lmres.observer.history import LossHistory, StepHistory
@@ -39,8 +40,6 @@ MIN_NODE_LINES = 4
 """Number of lines reserved for the node table when there are many warnings."""
 MIN_DETAIL_WIDTH = 60
 """Minimum terminal width for showing node notes, resume levels and incident causes."""
-STALE_HEARTBEAT_S = 3.0
-"""Heartbeat age above which a node is highlighted."""
 QUIT_KEYS = (b"q", b"Q", b"\x1b", b"\x04", b"")
 """Inputs that quit: q, Escape, Ctrl-D, and the empty read from a closed terminal. Ctrl-C arrives as a signal."""
 NON_BREAKING_SPACE = "\xa0"
@@ -102,6 +101,8 @@ def _header_lines(view: LiveView, width: int) -> list[tuple[str, str]]:
 def _summary_lines(view: LiveView, width: int) -> list[str]:
     status = view.status
     lines = ["", *_metric_lines(view, width)]
+    if status.risks is not None and not view.problem:
+        lines.append(truncate(f"a failure {status.risks.failure.describe()}", width))
     if status.replicas:
         lines += wrap(f"mode {status_format.format_mode(status)}", width=width)
     if status.code is not None and status.code.is_pinned:
@@ -121,7 +122,6 @@ def _metric_lines(view: LiveView, width: int) -> list[str]:
     metrics = {
         "step": progress,
         "restorable": view.restorable_step,
-        "lag": None if status.lag is None else status_format.format_lag(status.lag),
         "agreed": view.verified_step,
         "cost": _format_cost(status),
         "standbys": status.standbys,
@@ -254,29 +254,19 @@ def _node_cells(node: NodeStatus, replicas: Mapping[int, ReplicaStatus]) -> dict
     return cells
 
 
-def needs_attention(node: NodeStatus) -> bool:
-    if node.role == "gone":
-        return False
-    has_problem = bool(node.reason or node.unprotected or node.differences)
-    is_unresponsive = node.heartbeat_age_s is not None and node.heartbeat_age_s > STALE_HEARTBEAT_S
-    is_excluded = node.role in ("quarantined", "drained")
-    is_replica_down = node.replica_state not in (None, "training", "finished")
-    return has_problem or is_unresponsive or is_excluded or is_replica_down
-
-
 def _incident_lines(incidents: Sequence[Incident], history: StepHistory, width: int) -> list[tuple[str, str]]:
     if not incidents:
         return [("no incidents", "dim")]
 
     start_times: dict[str, float | None] = {}
     if history.points:
-        start_times = {incident.name: incident.time for incident in incidents}
+        start_times = {incident.name: incident.failure_time or incident.time for incident in incidents}
     for interruption in history.interruptions:
         start_times[interruption.name] = interruption.time
 
     rows = [["INCIDENT", "CLASS", "TOTAL", "TIME", "LEVEL", "LOST", "FIRST CAUSE"]]
     for incident in reversed(incidents[-MAX_INCIDENTS:]):
-        total = incident.action if incident.total_s is None else f"{incident.total_s:.2f} s"
+        total = incident.action if incident.total_s is None else format_cost(incident)
         start_time = start_times.get(incident.name)
         timestamp = "-" if start_time is None else format_timestamp(start_time, history.time)
         rows.append([incident.name, incident.kind, total, timestamp, *level_cells(incident), incident.cause])

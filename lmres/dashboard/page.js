@@ -22,7 +22,9 @@ const MARK_LABELS = { // Labels for the step ranges that a numerical fault or a 
   reported: "only reported",
   stopped: "ended the run",
 };
-const GONE_TEXT = "The run is gone: its job has ended or was killed, or the host of its store is lost.";
+const GONE_TEXT = "The run is gone: its job has ended or was killed, or the host of its store is lost. "
+  + "This page follows the run when its next job starts.";
+const JOB_LOST_TEXT = "The time and the step are those of the job's last record, which may be a minute older than its end.";
 const SVG_TAGS = ["svg", "polyline"];
 const TICK_INTERVALS_S = [1, 2, 5, 10, 15, 30, 60, 120, 300, 600, 900, 1800, 3600, 7200, 10800, 21600, 43200];
 const DAY_S = 86400;
@@ -35,6 +37,8 @@ const formatNumber = (value) => (isSet(value) ? value.toLocaleString("en") : "�
 const formatPercent = (share) => (isSet(share) ? `${(share * 100).toFixed(1)} %` : "–");
 const pluralize = (count, noun, plural = `${noun}s`) => `${formatNumber(count)} ${count === 1 ? noun : plural}`;
 const formatLostSteps = (steps) => isSet(steps) && `${pluralize(steps, "step")} lost`;
+const formatJobLoss = ({steps_lost: steps, least_steps_lost: least}) => formatLostSteps(steps)
+  || (isSet(least) ? `at least ${formatLostSteps(least)}` : "lost steps not known");
 const formatDay = (time) => new Date(time * 1000).toLocaleDateString("en", {month: "short", day: "numeric"});
 
 const formatFullTime = (time) => new Date(time * 1000).toLocaleString("en-GB", {dateStyle: "medium", timeStyle: "long"});
@@ -144,7 +148,7 @@ const definitionList = (pairs) => h("dl.facts", null, pairs.map(definition));
 
 // -- Incidents --------------------------------------------------------------------------------------------------------
 
-// Render the incidents. One that is in the chart of `history` has the chart's time, which is that of the failure.
+// Render the incidents. One without a time of its failure, as before its plan, takes that of the chart of `history`.
 function incidentList(incidents, history) {
   const failureTimes = new Map(history?.interruptions.map(({name, time}) => [name, time]));
   const items = [...incidents].reverse().map((incident) => incidentItem(incident, failureTimes));
@@ -167,11 +171,13 @@ function actionText(incident) {
 
 function resultSuffix(incident) {
   if (incident.result === "failed") return ", no step completed before the next incident";
+  if (incident.result === "no_progress") return ", failed again before a new step";
   if (isSet(incident.result)) return `, ${incident.result} in ${formatSeconds(incident.total_s)}`;
   return "";
 }
 
 function incidentTitle(incident) {
+  if (incident.is_job_lost) return [h("strong", null, "job lost"), ": the run continued in a new job"];
   const action = actionText(incident);
   const result = resultSuffix(incident);
   if (incident.failure_class === "none") return [h("strong", null, action), result];
@@ -184,12 +190,15 @@ function incidentName({job, replica, id}) {
 
 function incidentItem(incident, failureTimes) {
   const name = incidentName(incident);
-  const time = failureTimes.get(name) ?? incident.time;
+  const time = incident.failure_time ?? failureTimes.get(name) ?? incident.time;
+  const beforePlan = isSet(time) && isSet(incident.time) ? incident.time - time : 0;
+  const hasRepeats = ["recovered", "restarted"].includes(incident.result) && incident.cost_s > incident.total_s;
   const details = [
     `incident ${name}`,
     isSet(incident.level) && `level ${humanize(incident.level)}`,
-    formatLostSteps(incident.steps_lost),
-    isSet(incident.run_s) && `${formatDuration(incident.run_s)} into the job`,
+    incident.is_job_lost ? formatJobLoss(incident) : formatLostSteps(incident.steps_lost),
+    hasRepeats && `cost ${formatSeconds(incident.cost_s)} with the repeated steps`,
+    isSet(incident.run_s) && `${formatDuration(incident.run_s - beforePlan)} into the job`,
     isSet(time) && formatFullTime(time),
   ];
 
@@ -198,7 +207,7 @@ function incidentItem(incident, failureTimes) {
       h("span.title", null, incidentTitle(incident)),
       h("span.cause", null, incident.cause),
       h("span.quiet", null, details.filter(Boolean).join(" · "))),
-    h("div.body", null,
+    incident.is_job_lost ? h("div.body", null, h("p", null, JOB_LOST_TEXT)) : h("div.body", null,
       recoverySection(incident),
       startupSection(incident),
       evidenceSection(incident),
@@ -555,6 +564,12 @@ function runHeader(view, fetchError) {
     view.state === "gone" && h("p.warning", null, GONE_TEXT));
 }
 
+function riskTile(title, {steps, work_s: work, outcome}) {
+  const estimate = steps > 0 ? `≈ ${pluralize(steps, "step")}` : "no step";
+  const duration = work > 0 ? `${work < 60 ? `${work.toFixed(1)} s` : formatDuration(work)}; ` : "";
+  return [title, isSet(steps) ? estimate : "unknown", h("small", null, `${duration}${outcome}`)];
+}
+
 function runSummary(view, isLive) {
   const run = view.status;
   const speed = isLive && isSet(view.steps_per_s) ? `${Number(view.steps_per_s.toPrecision(3))} a second` : "";
@@ -562,7 +577,7 @@ function runSummary(view, isLive) {
   const resume = run.way_back;
   const resumeCost = [
     isSet(resume.total_s) && `${formatSeconds(resume.total_s)} at the last attempt`,
-    formatLostSteps(resume.steps_lost),
+    isSet(resume.total_s) && formatJobLoss(resume),
   ];
 
   const startupCost = isSet(run.startup_cost_s) && `${formatSeconds(run.startup_cost_s)} once at the start`;
@@ -572,10 +587,10 @@ function runSummary(view, isLive) {
     ["Step", formatNumber(run.step), h("small", null, speed)],
     run.losses && ["Loss", formatFloat(lossOf(run.losses.points.at(-1))),
       h("small", null, run.losses.update > 0 && `update size ${formatFloat(run.losses.update)}`)],
+    isLive && run.risks && riskTile("A failure loses", run.risks.failure),
+    isLive && run.risks && riskTile("A lost job loses", run.risks.lost_job),
     ["Restorable step", formatNumber(view.restorable_step), h("small", null, behind(view.restorable_step))],
     ["Step in files", formatNumber(run.durable_step), h("small", null, behind(run.durable_step))],
-    isLive && run.lag && ["A failure costs", `up to ${pluralize(run.lag.lag_steps, "step")}`,
-      h("small", null, `${run.lag.lag_s.toFixed(1)} s of work, and a restart`)],
     ["Agreed step", formatNumber(view.verified_step), h("small", null, behind(view.verified_step))],
     ["Cost", formatPercent(run.cost_share), h("small", null, costNotes.filter(Boolean).join("; "))],
     ["Resume", humanize(resume.level), h("small", null, resumeCost.filter(Boolean).join(", "))],
@@ -765,8 +780,12 @@ function showToast(text) {
   }, 20000);
 }
 
+// Accept the token alone, or the whole URL that contains it.
+const tokenIn = (text) => text.trim().split("#token=").at(-1);
+
 function openDialog(action) {
   dialogAction = action;
+  byId("ask").querySelector("form").reset(); // A cancelled dialog must leave nothing for the next one.
   const {kind, node} = action;
   const textsByKind = {
     drain: [`Drain ${node}`, DRAIN_TEXT, "Drain"],
@@ -790,7 +809,7 @@ async function onDialogSubmit(event) {
   const submit = byId("ask-go");
   if (submit.disabled) return;
   submit.disabled = true; // A double click must send only one request.
-  if (form.token.value) sessionStorage.setItem(TOKEN_KEY, form.token.value.trim());
+  if (form.token.value) sessionStorage.setItem(TOKEN_KEY, tokenIn(form.token.value));
 
   try {
     const {kind, node} = dialogAction;
@@ -800,7 +819,6 @@ async function onDialogSubmit(event) {
       const result = await request("hold", {kind, node_id: node, reason: form.reason.value});
       showToast(result.message);
     }
-    form.reset();
     byId("ask").close();
   } catch (error) {
     if (error.isDenied) {

@@ -14,7 +14,7 @@ import msgspec
 from lmres.errors import ConfigError, RecordError
 from lmres.migrations.events import incidents_of_separate_runs, upgrade_event
 from lmres.observer.agent_event import AgentEvent
-from lmres.observer.incidents import Incident, NodePhases, Observation, pending_incident, with_plan
+from lmres.observer.incidents import MAX_MS, Incident, NodePhases, Observation, pending_incident, with_plan, with_times
 from lmres.policy.messages import format_value, suggest_name
 from lmres.rendezvous.protocol.codec import parse_json
 from lmres.rendezvous.protocol.levels import level_severity
@@ -65,7 +65,7 @@ def _fault_fields(body: EventFields) -> dict[str, object]:
 
 
 def _recovery_fields(body: EventFields) -> dict[str, object]:
-    durations = {name: value for name, value in body.items() if name.endswith("_s")}
+    durations = {name: value for name, value in body.items() if name.endswith("_s") and name != "step_s"}
     return {**body, "phases": durations}
 
 
@@ -179,6 +179,7 @@ def _build_incidents(events: Sequence[AgentEvent]) -> list[Incident]:
             plan_event,
             plan,
             previous_plan=plans.get(generation - 1),
+            next_plan=plans.get(generation + 1) if part.replica is None else None,
             output=outputs.get((part.replica, part.from_generation), ()),
             start_time=start_time,
             is_superseded=newest_generations[part.replica] > generation,
@@ -216,6 +217,7 @@ def _planned_incident(
     plan: Plan,
     *,
     previous_plan: Plan | None,
+    next_plan: Plan | None,
     output: tuple[str, ...],
     start_time: float | None,
     is_superseded: bool,
@@ -227,6 +229,7 @@ def _planned_incident(
         plan_event: The earliest event that logged the plan.
         plan: The committed plan.
         previous_plan: The preceding plan, or None if it is not in the events.
+        next_plan: See ``with_plan``.
         output: The last lines that rank 0 printed before the failure.
         start_time: The Unix time of the run's first plan, or None if unknown.
         is_superseded: Whether a later plan superseded this one. The recovery then counts as failed unless a node
@@ -244,12 +247,12 @@ def _planned_incident(
     generation = plan.generation
     pending = _incident_from_faults(faults, generation, plan.reason, output, replica)
     phases = _node_recoveries([event for event in events if event.generation == generation], fault_time)
-    incident = with_plan(pending, plan, previous_plan, phases, slots, has_failed=is_superseded)
+    incident = with_plan(pending, plan, previous_plan, phases, slots, has_failed=is_superseded, next_plan=next_plan)
+    quiet_ms = max((worker.quiet_ms for fault in faults for _, worker in fault.sights), default=0)
     return replace(
-        incident,
+        with_times(incident, plan_event.time, min(quiet_ms, MAX_MS) / 1000),
         plan_at_s=_elapsed_s(fault_time, plan_event.time),
         run_s=_elapsed_s(start_time, plan_event.time),
-        time=plan_event.time,
     )
 
 

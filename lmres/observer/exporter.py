@@ -3,6 +3,9 @@
 The agent only enqueues its events and control cycle results. A background thread aggregates them, and further threads
 serve or push the values. A slow client or an unreachable collector therefore never delays the agent, and an error in
 this module disables only the metrics.
+
+The state of the run needs the records of all nodes. The first decider therefore reads them as ``lmres status`` does,
+from a thread with its own connection to the store.
 """
 
 from __future__ import annotations
@@ -20,8 +23,11 @@ from pkgutil import resolve_name
 from typing import TYPE_CHECKING
 
 from lmres import __version__
+from lmres.errors import LmresError
+from lmres.observer.client import Observer
 from lmres.observer.events import EventFields
 from lmres.observer.metrics import COMMON_LABELS, METRICS, Metric, MetricsAggregator, MetricValues
+from lmres.observer.run import shown_state
 from lmres.rendezvous.agent.context import now_ms
 from lmres.rendezvous.protocol.control_cycle import CycleInputs, CycleOutcome
 from lmres.store.address import join_host_port
@@ -38,6 +44,7 @@ log = logging.getLogger("lmres")
 
 MAX_QUEUED = 10_000
 CLOSE_TIMEOUT_S = 2.0
+STATE_INTERVAL_S = 2.0
 CLIENT_TIMEOUT_S = 5.0
 """Socket timeout for a Prometheus client that stops sending or reading."""
 MAX_FALLBACK_PORTS = 32
@@ -55,9 +62,21 @@ class AgentMetrics:
         port: The preferred port of the Prometheus endpoint, or 0 to disable the endpoint.
         address: This host's address.
         ports: The port range that is open at this site, used if ``port`` is taken.
+        connect: Opens a connection from which to read the state of the run. Without it, the state is not reported.
     """
 
-    def __init__(self, *, run_id: str, node_id: str, port: int, address: str, ports: PortRange) -> None:
+    def __init__(
+        self,
+        *,
+        run_id: str,
+        node_id: str,
+        port: int,
+        address: str,
+        ports: PortRange,
+        connect: Callable[[], Observer] | None = None,
+    ) -> None:
+        self._connect = connect
+        self._reports_state = False
         self._labels = dict(zip(COMMON_LABELS, (run_id, node_id), strict=True))
         self._port = port
         self._address = address
@@ -79,6 +98,9 @@ class AgentMetrics:
 
     def add_cycle(self, outcome: CycleOutcome, inputs: CycleInputs, slot: int | None) -> None:
         self._enqueue(partial(self._aggregator.add_cycle, outcome, inputs, slot))
+
+    def set_reports_state(self, reports_state: bool) -> None:
+        self._reports_state = reports_state
 
     def close(self) -> None:
         """Flush the final values and stop the exporters, waiting at most ``CLOSE_TIMEOUT_S``."""
@@ -103,6 +125,8 @@ class AgentMetrics:
                 log.warning("failed to start a metrics exporter; training continues without it", exc_info=True)
 
         try:
+            if self._connect is not None and (self._server or self._provider):
+                threading.Thread(target=self._watch, args=(self._connect,), name="lmres-state", daemon=True).start()
             while self._server or self._provider:
                 update = self._queue.get()
                 if update is None:
@@ -118,6 +142,23 @@ class AgentMetrics:
         if self._server is not None:
             self._server.shutdown()
             self._server.server_close()
+
+    def _watch(self, connect: Callable[[], Observer]) -> None:
+        """Keep the state of the run up to date while this agent reports it, and remove it whenever it is not known."""
+        while not self._stopped.wait(STATE_INTERVAL_S):
+            if not self._reports_state:
+                continue
+            try:
+                with connect() as observer:  # A connection is bound to its store, which may be replaced.
+                    snapshot = observer.read()
+                    while self._reports_state and not self._stopped.is_set():
+                        self._aggregator.run_state = shown_state(snapshot).name
+                        self._stopped.wait(STATE_INTERVAL_S)
+                        snapshot = observer.read_changes(snapshot)
+            except LmresError as error:  # The agent reports a lost store.
+                log.debug("failed to read the state of the run for the metrics: %s", error)
+            finally:
+                self._aggregator.run_state = None
 
     def _start_prometheus(self) -> None:
         """Start a thread that serves ``/metrics`` one request at a time, if a port is configured."""

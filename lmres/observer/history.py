@@ -37,7 +37,7 @@ class ChartedIncident:
             failure, or until now for an open incident.
         is_open: Whether the recovery is still in progress.
         replica: In quorum mode, the interrupted replica group if there was only one.
-        cost: The duration and the lost steps, formatted for display.
+        cost: The duration, which includes the repeated steps, and their number, formatted for display.
     """
 
     name: str
@@ -147,7 +147,7 @@ def _history_on_reference_clock(snapshot: RunSnapshot, step: int | None) -> Step
 
     failures: list[tuple[float, Incident]] = []
     for incident in incidents_of_run(view):
-        failure_time = _failure_time(view, incident, clocks, now, last_activity)
+        failure_time = _failure_time(incident, clocks, now, last_activity)
         if failure_time is not None and _is_plausible(failure_time):
             failures.append((failure_time, incident))
     now = max(now, last_activity, *(time for time, _ in failures))
@@ -179,12 +179,11 @@ def _history_on_reference_clock(snapshot: RunSnapshot, step: int | None) -> Step
 
 
 def _failure_time(
-    view: StoreView, incident: Incident, clocks: Mapping[str, float | None], now: float, last_activity: float
+    incident: Incident, clocks: Mapping[str, float | None], now: float, last_activity: float
 ) -> float | None:
     """Estimate when the failure behind an incident occurred.
 
     Args:
-        view: The run's records.
         incident: The incident to place on the time axis.
         clocks: The timestamp of each node's last heartbeat, by node id.
         now: The current time according to the hosts' clocks.
@@ -202,18 +201,7 @@ def _failure_time(
             return min(last_heartbeat, last_activity)
         return min(last_heartbeat, now)
 
-    is_requested_stop = incident.action == "stop" and incident.failure_class == "none"
-    if incident.time is None or is_requested_stop:
-        return None
-
-    plan = view.get(Plan, incident.id)
-    detect_ms = 0
-    if plan is not None and plan.cause is not None:
-        detect_ms = min(max(0, plan.cause.detect_ms or 0), MAX_NUMBER)
-
-    # Prefer the failure-to-plan delay that the nodes reported, because it includes any wait for a standby.
-    delays_s = ((node.phases.get("detect_s") or 0.0) + (node.phases.get("decide_s") or 0.0) for node in incident.phases)
-    return incident.time - max(delays_s, default=detect_ms / 1000)
+    return None if incident.kind == "stop" else incident.failure_time
 
 
 def _plausible_points(points: list[ProgressPoint]) -> list[ProgressPoint]:
@@ -250,10 +238,16 @@ def _chart_incident(incident: Incident, time: float, next_time: float | None, no
     cost = format_duration(total_s)
     if incident.replica is not None:
         cost = f"replica out for {cost}"
+    elif incident.cost_s is not None:
+        cost = format_duration(min(max(0.0, incident.cost_s), MAX_NUMBER))
+    elif incident.total_s is not None:
+        cost = f"over {cost}"
     if has_stopped:
         cost = "the run was stopped"
     elif is_open:
         cost += " so far"
+    elif incident.result == "no_progress":
+        cost = "failed again before a new step"
     elif incident.total_s is None:
         cost += ", until the next incident"
     elif steps_lost is not None:

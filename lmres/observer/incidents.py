@@ -37,7 +37,7 @@ from lmres.system.stacks import program_frame
 PENDING = "pending"
 """The value of ``Incident.action`` until a plan is committed."""
 
-RecoveryOutcome = Literal["recovered", "restarted", "failed"]
+RecoveryOutcome = Literal["recovered", "restarted", "no_progress", "failed"]
 
 MAX_MS = 10**12
 """Durations are clamped to this value, because a corrupted record can contain any number."""
@@ -133,6 +133,7 @@ class NodePhases:
     healed_from: int | None = None
     verified: str = "none"
     start_parts: dict[str, float] | None = None
+    step_s: float | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -154,17 +155,20 @@ class Incident:
         cause: The headline of the first cause, or the reason if there is no such evidence.
         reason: The planner's explanation of the plan, or of why there is no plan yet.
         plan_at_s: Seconds from the earliest evidence to the plan. Set only when built from events.
-        total_s: The recovery time of the slowest node.
+        total_s: The time from the failure to the first step of the new workers, on the slowest node.
+        cost_s: ``total_s`` plus the usual duration of the other repeated steps. None if one of these is not known.
         moves: The node in each affected slot, before and after the plan.
         quarantined: The nodes that this plan newly quarantined.
         charged: The nodes on which the restart counts against ``--max-restarts``.
         phases: Each node's recovery report.
         run_s: Seconds from the start of the run to the plan. None if built from events that lack the first plan.
         time: The Unix time of the plan, if it is known.
+        failure_time: The Unix time at which training was interrupted, if it is known. This is the time to display.
         replica: In quorum mode, the replica group that the plan applies to, or None if it applies to all.
         rank0_output: The last lines that rank 0 printed.
-        result: ``recovered`` if the workers restored the training state, ``restarted`` if they train without it, and
-            ``failed`` if the next plan came before they completed a step. None until one of these is known.
+        result: ``recovered`` if the workers restored the training state, ``restarted`` if they train without it,
+            ``no_progress`` if they restored it but failed again before a new step, and ``failed`` if the next plan came
+            before they completed any step. None until one of these is known.
         level: The lowest resume level of all nodes.
         level_reason: Why the level is not ``exact``.
         steps_lost: The steps lost since the last failure of a generation that trained, so failed recovery attempts are
@@ -180,6 +184,9 @@ class Incident:
         changed: The files that the update changes.
         rejected_version: The number of the code version that the plan rolls back.
         job: The number of the job, if it is not the run's newest.
+        is_job_lost: Whether this stands for the end of a job that has recorded none. Its time is that of the job's last
+            record.
+        least_steps_lost: For a lost job, a lower bound for the lost steps, if one is known.
     """
 
     id: int
@@ -221,10 +228,16 @@ class Incident:
     changed: tuple[str, ...] = ()
     rejected_version: int | None = None
     job: int | None = None
+    failure_time: float | None = None
+    cost_s: float | None = None
+    is_job_lost: bool = False
+    least_steps_lost: int | None = None
 
     @property
     def kind(self) -> str:
         """The category to display: the failure class, or the kind of a planned restart, such as ``update``."""
+        if self.is_job_lost:
+            return "job_lost"
         if self.action == "stop" and self.failure_class == "none":
             return "stop"
         if self.newcomers:
@@ -319,6 +332,7 @@ def with_plan(
     slots: Collection[int],
     *,
     has_failed: bool,
+    next_plan: Plan | None,
 ) -> Incident:
     """Complete a pending incident with its plan and the outcome of the recovery.
 
@@ -331,6 +345,7 @@ def with_plan(
         phases: The recovery reports received so far.
         slots: The slots of the replica group that the plan applies to. Empty means all slots.
         has_failed: Whether the plan's generation ended without completing a step.
+        next_plan: The following plan, or None if there is none or the run has replica groups.
     """
     active = [node for node in plan.active if node.slot in slots or not slots]
     worst = least_exact(phases)
@@ -340,7 +355,7 @@ def with_plan(
     if worst is not None:
         # An unknown level counts as a recovery, unless a reason says that the workers have reported no resume.
         if worst.level in RESTORED_LEVELS or not (worst.level or worst.reason):
-            result = "recovered"
+            result = "no_progress" if _failed_before_new_step(plan, next_plan) else "recovered"
         else:
             result = "restarted"
         level = worst.level or None
@@ -356,6 +371,8 @@ def with_plan(
     moves = (SlotChange(slot=node.slot, before=previous_nodes.get(node.slot), after=node.node_id) for node in active)
 
     totals_s = (node.phases.get("total_s") for node in phases)
+    total_s = max((total_s for total_s in totals_s if total_s is not None), default=None)  # all wait for the slowest
+    steps_lost = max((node.steps_lost for node in phases if node.steps_lost is not None), default=None)
     verified = (node.verified if node.verified in VERIFICATION_KINDS else "none" for node in phases)
     return replace(
         pending,
@@ -364,8 +381,8 @@ def with_plan(
         cause=next((observation.headline for observation in pending.evidence if observation.first), plan.reason),
         verdict=plan.verdict,
         plan_id=plan.plan_id,
-        # The slowest node determines when training continues.
-        total_s=max((total_s for total_s in totals_s if total_s is not None), default=None),
+        total_s=total_s,
+        cost_s=_cost_s(total_s, steps_lost, phases),
         moves=tuple(moves),
         standby=plan.standby,
         quarantined=tuple(node for node in plan.quarantined if node.node_id not in already_quarantined),
@@ -380,7 +397,7 @@ def with_plan(
         result=result,
         level=level,
         level_reason=level_reason,
-        steps_lost=max((node.steps_lost for node in phases if node.steps_lost is not None), default=None),
+        steps_lost=steps_lost,
         verified=max(verified, key=VERIFICATION_KINDS.index, default=None),
         largest_part=_largest_start_part(phases),
         recovery_step=plan.recovery_step,
@@ -389,6 +406,36 @@ def with_plan(
         changed=plan.code_version.changed if plan.trial is not None else (),
         rejected_version=plan.rejected_code.number if plan.rejected_code is not None else None,
     )
+
+
+def _failed_before_new_step(plan: Plan, next_plan: Plan | None) -> bool:
+    """Return whether the workers that ``plan`` has restarted after a failure failed again, without getting further."""
+    if next_plan is None or {plan.failure_class, next_plan.failure_class} & {"none", "drain"}:
+        return False
+    return 0 < next_plan.steps_made <= plan.steps_made
+
+
+def _cost_s(total_s: float | None, steps_lost: int | None, phases: Iterable[NodePhases]) -> float | None:
+    """Return the time from a failure until training is back at the step of that failure. ``total_s`` has one step."""
+    if total_s is None or steps_lost is None or steps_lost <= 1:
+        return total_s
+    step_s = max((node.step_s or 0.0 for node in phases), default=0.0)
+    return round(min(total_s + min(steps_lost - 1, MAX_MS) * step_s, MAX_MS / 1000), 3) if step_s > 0 else None
+
+
+def with_times(incident: Incident, plan_time: float | None, assumed_delay_s: float) -> Incident:
+    """Set the times of an incident's plan and of its failure.
+
+    Args:
+        incident: The result of ``with_plan``.
+        plan_time: The Unix time of the plan, if it is known.
+        assumed_delay_s: The time from the failure to the plan, for use until the nodes have reported it. Their reports
+            also include any wait for a standby.
+    """
+    if plan_time is None:
+        return incident
+    delays_s = ((node.phases.get("detect_s") or 0.0) + (node.phases.get("decide_s") or 0.0) for node in incident.phases)
+    return replace(incident, time=plan_time, failure_time=round(plan_time - max(delays_s, default=assumed_delay_s), 3))
 
 
 def _largest_start_part(phases: Iterable[NodePhases]) -> LargestPart | None:
@@ -448,10 +495,11 @@ def incidents_of_run(view: StoreView) -> list[Incident]:
 
 def on_displayed_clock(incidents: Iterable[Incident], clocks: RunClocks) -> list[Incident]:
     """Convert the times of incidents from the run's reference clock to the displayed clock."""
-    return [
-        incident if incident.time is None else replace(incident, time=incident.time - clocks.reference_ahead_s)
-        for incident in incidents
-    ]
+
+    def convert(time: float | None) -> float | None:
+        return None if time is None else time - clocks.reference_ahead_s
+
+    return [replace(each, time=convert(each.time), failure_time=convert(each.failure_time)) for each in incidents]
 
 
 def _planned_incident(view: StoreView, plan: Plan) -> Incident:
@@ -472,8 +520,11 @@ def _planned_incident(view: StoreView, plan: Plan) -> Incident:
 
     previous_plan = view.get(Plan, plan.from_generation)
     has_failed = ended_without_step(group_records, plan.generation)
-    incident = with_plan(pending, plan, previous_plan, phases, slots, has_failed=has_failed)
-    return replace(incident, run_s=min(part.run_ms, MAX_MS) / 1000, time=plan.time)
+    next_plan = None if plan.parts else view.get(Plan, plan.generation + 1)
+    incident = with_plan(pending, plan, previous_plan, phases, slots, has_failed=has_failed, next_plan=next_plan)
+    detect_ms = plan.cause.detect_ms if plan.cause is not None else None
+    incident = with_times(incident, plan.time, min(max(0, detect_ms or 0), MAX_MS) / 1000)
+    return replace(incident, run_s=min(part.run_ms, MAX_MS) / 1000)
 
 
 def removed_incident_count(view: StoreView) -> int:

@@ -5,13 +5,14 @@ A *job* is one launch of a run. Its store ends with it, so its generations, and 
 """
 
 import math
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
-from lmres.observer.history import StepHistory, join_losses
+from lmres.observer.history import ChartedIncident, StepHistory, format_lost_steps, join_losses
 from lmres.observer.incidents import PENDING, Incident
 from lmres.observer.run import TERMINAL_STATES
 from lmres.observer.status import RunStatus
+from lmres.rendezvous.protocol.levels import RESTORED_LEVELS
 
 FORMAT = 1
 MAX_INCIDENTS = 256
@@ -103,15 +104,85 @@ def _abridged(incident: Incident) -> Incident:
     return incident
 
 
-def earlier_incidents(jobs: Iterable[JobRecord]) -> list[Incident]:
-    """Return the incidents of earlier jobs, oldest first. The job's number becomes part of each name."""
-    return [replace(incident, job=job.number) for job in jobs for incident in job.incidents]
+def _steps_lost_after(job: JobRecord, following: RunStatus | None) -> int | None:
+    """Return how many recorded steps of a job the following one repeats, or None if that is not known.
+
+    Unless the job has recorded its end, it has made further steps, and the result is a lower bound.
+    """
+    if following is None or not following.history.points or job.status.step is None:
+        return None
+    if following.way_back.is_job_start and following.way_back.level not in RESTORED_LEVELS:
+        return None  # It has not continued from the step that it had planned.
+    _, first_step = following.history.points[0]
+    plan = job.status.plan
+    last_step = max(job.status.step, plan.steps_made) if plan and plan.action == "stop" else job.status.step
+    return max(0, last_step - first_step)
 
 
-def with_recorded_incidents(stored: Sequence[Incident], jobs: Sequence[JobRecord], token: str) -> list[Incident]:
-    """Precede the incidents in the store of the job ``token`` with all older ones that the run has recorded."""
+def with_lost_steps(status: RunStatus, jobs: Sequence[JobRecord]) -> RunStatus:
+    """Add the lost steps of the previous job to a resume at a job's start. ``jobs``: the earlier ones, oldest first."""
+    if not jobs or not status.way_back.is_job_start or (steps := _steps_lost_after(jobs[-1], status)) is None:
+        return status
+    if jobs[-1].status.state in TERMINAL_STATES:
+        return replace(status, way_back=replace(status.way_back, steps_lost=steps))
+    return replace(status, way_back=replace(status.way_back, least_steps_lost=steps or None))
+
+
+def _unrecorded_ends(jobs: Sequence[JobRecord], newest: RunStatus | None) -> dict[int, Incident]:
+    """Return an incident for each job that has ended without recording it, by the job's number.
+
+    Args:
+        jobs: The jobs that another one has followed, oldest first.
+        newest: The status of the job that has followed the last of them, if it is known.
+    """
+    ends = {}
+    for job, following in zip(jobs, [*(job.status for job in jobs[1:]), newest], strict=False):
+        if job.status.state in TERMINAL_STATES:
+            continue
+        cause = "the job has recorded no end: it was killed, or has lost its store"
+        if job.status.step is not None:
+            cause += f"; last seen at step {job.status.step}"
+        ends[job.number] = Incident(
+            id=1 + max([job.status.generation, *(incident.id for incident in job.incidents)]),
+            action="stop",
+            failure_class="unknown",
+            cause=cause,
+            reason=cause,
+            evidence=(),
+            workers=(),
+            time=job.status.history.time,
+            failure_time=job.status.history.time,
+            job=job.number,
+            is_job_lost=True,
+            least_steps_lost=_steps_lost_after(job, following) or None,
+        )
+    return ends
+
+
+def earlier_incidents(jobs: Sequence[JobRecord], newest: RunStatus | None) -> list[Incident]:
+    """Return the incidents of the jobs before ``newest``, oldest first. The job's number becomes part of each name."""
+    ends = _unrecorded_ends(jobs, newest)
+    incidents = []
+    for job in jobs:
+        incidents += [replace(incident, job=job.number) for incident in job.incidents]
+        if job.number in ends:
+            incidents.append(ends[job.number])
+    return incidents
+
+
+def with_recorded_incidents(
+    stored: Sequence[Incident], jobs: Sequence[JobRecord], token: str, status: RunStatus
+) -> list[Incident]:
+    """Precede the incidents in the store of a job with all older ones that the run has recorded.
+
+    Args:
+        stored: The incidents in the job's store.
+        jobs: The records of the run's jobs, which may include this one.
+        token: The job's ``RunConfig.token``.
+        status: The job's status.
+    """
     older = [incident for job in jobs if job.token == token for incident in _older_incidents(job, stored)]
-    return [*earlier_incidents(job for job in jobs if job.token != token), *older, *stored]
+    return [*earlier_incidents([job for job in jobs if job.token != token], status), *older, *stored]
 
 
 def with_earlier_charts(status: RunStatus, jobs: Sequence[JobRecord]) -> RunStatus:
@@ -119,11 +190,13 @@ def with_earlier_charts(status: RunStatus, jobs: Sequence[JobRecord]) -> RunStat
     if not jobs:
         return status
     histories = [job.status.history for job in jobs]
-    interruptions = (
-        replace(each, name=f"{job.number}:{each.name}", is_open=False)
-        for job in jobs
-        for each in job.status.history.interruptions
-    )
+    ends = _unrecorded_ends(jobs, status)
+    interruptions = []
+    for job in jobs:
+        charted = job.status.history.interruptions
+        interruptions += [replace(each, name=f"{job.number}:{each.name}", is_open=False) for each in charted]
+        if (end := ends.get(job.number)) is not None and end.time is not None:
+            interruptions.append(_chart_end(end, end.time))
     points = (point for history in (*histories, status.history) for point in history.points)
     history = StepHistory(
         time=status.history.time,
@@ -132,4 +205,11 @@ def with_earlier_charts(status: RunStatus, jobs: Sequence[JobRecord]) -> RunStat
         removed=status.history.removed + sum(history.removed for history in histories),
     )
     losses = join_losses([each for each in (*(job.status.losses for job in jobs), status.losses) if each is not None])
-    return replace(status, history=history, losses=losses)
+    return replace(with_lost_steps(status, jobs), history=history, losses=losses)
+
+
+def _chart_end(end: Incident, time: float) -> ChartedIncident:
+    cost = f"at least {format_lost_steps(end.least_steps_lost)}" if end.least_steps_lost else "lost steps not known"
+    return ChartedIncident(
+        name=end.name, kind=end.kind, time=time, total_s=0.0, steps_lost=None, is_open=False, replica=None, cost=cost
+    )

@@ -20,6 +20,8 @@ class LastResume:
             saves no training state, ``failed`` if the workers completed no step, or ``unknown`` if they completed a
             step but reported no level.
         total_s: The time to the first step on the slowest node.
+        steps_lost: The number of steps that are repeated, or None if that is not known, as after a killed job.
+        least_steps_lost: A lower bound for them, from the last record of a killed job.
         reason: Why the level is not ``exact``.
         proved_by: The resume strategy, if verification confirmed it in this or an earlier attempt.
         unsought: A warning about a loop or object that the workers would be unable to restore after a failure. Empty if
@@ -33,6 +35,12 @@ class LastResume:
     reason: str = ""
     proved_by: str = ""
     unsought: str = ""
+    least_steps_lost: int | None = None
+
+    @property
+    def is_job_start(self) -> bool:
+        """Whether the attempt has continued an earlier job."""
+        return self.generation == 1
 
 
 def last_resume(view: StoreView) -> LastResume:

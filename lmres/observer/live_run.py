@@ -15,7 +15,7 @@ from lmres.observer.archive import RunHistory, history_of_live_run, read_history
 from lmres.observer.client import NoAnswer, NoSuchRun, NothingListens, Observer, RunAddress
 from lmres.observer.code import PinnedFiles
 from lmres.observer.incidents import Incident, incidents_of_run, on_displayed_clock
-from lmres.observer.jobs import earlier_incidents, with_earlier_charts, with_recorded_incidents
+from lmres.observer.jobs import earlier_incidents, with_earlier_charts, with_lost_steps, with_recorded_incidents
 from lmres.observer.live import HeartbeatTracker, LiveView, StepRateMeter, live_view, stale_view
 from lmres.observer.run import TERMINAL_STATES, RunSnapshot
 from lmres.observer.status import RunStatus, build_status
@@ -134,8 +134,7 @@ class LiveRun:
         if snapshot.view.config != self._config:  # a new job
             self._config = snapshot.view.config
             self._step_rate = StepRateMeter()
-            if self._with_earlier_jobs:
-                self._history = history_of_live_run(self._config, self.run.run_id)
+            self._history = history_of_live_run(self._config, self.run.run_id)
 
         speed = self._step_rate.observe(status.generation, status.step, self._last_read_s)
         return self._build_view(status, incidents, speed if status.state == "running" else None)
@@ -143,9 +142,12 @@ class LiveRun:
     def _build_view(self, status: RunStatus, incidents: Sequence[Incident], speed: float | None) -> LiveView:
         token = self._config.token if self._config is not None else ""
         jobs = self._history.jobs
+        if not self._with_earlier_jobs:
+            status = with_lost_steps(status, [job for job in jobs if job.token != token])
+            jobs = ()
+        incidents = tuple(with_recorded_incidents(incidents, jobs, token, status))
         status = with_earlier_charts(status, [job for job in jobs if job.token != token])
         status = replace(status, unreadable=(*status.unreadable, *self._history.unreadable))
-        incidents = tuple(with_recorded_incidents(incidents, jobs, token))
         if incidents != self.incidents:
             self.incidents = incidents
             self._incidents_version += 1
@@ -160,5 +162,5 @@ class RecordedRun:
         *earlier, newest = history.jobs
         status = with_earlier_charts(newest.recorded_status, earlier)
         status = replace(status, unreadable=(*status.unreadable, *history.unreadable))
-        self.incidents = (*earlier_incidents(earlier), *newest.incidents)
+        self.incidents = (*earlier_incidents(earlier, newest.status), *newest.incidents)
         self.view = live_view(newest.run_id, newest.endpoint, status, None, incidents_version=0)

@@ -12,6 +12,7 @@ from typing import Literal, get_args
 
 from lmres.link.messages import Participation
 from lmres.observer.events import EventFields
+from lmres.observer.run import RunStateName
 from lmres.rendezvous import phases
 from lmres.rendezvous.protocol.control_cycle import AgentStatus, CycleInputs, CycleOutcome
 from lmres.rendezvous.protocol.levels import LEVELS
@@ -25,6 +26,8 @@ MetricValues = dict[str, dict[tuple[str, ...], float]]
 
 ACTIONS = tuple(action for action in get_args(Action) if action not in ("start", "stop"))
 ROLES: tuple[str, ...] = get_args(AgentStatus)
+RUN_STATES = tuple(state for state in get_args(RunStateName) if state not in ("no_answer", "unknown"))
+"""The states that an agent can report. In the other two, there is no agent."""
 PHASES = tuple(name.removesuffix("_s") for name in phases.PHASES if name != "total_s")
 MODES = ("restart", "quorum")
 STEP_KINDS = ("new", "repeated")
@@ -49,6 +52,11 @@ class Metric:
 
 COMMON_LABELS = ("run_id", "node_id")
 METRICS = (
+    Metric(
+        "lmres_run_state",
+        "1 for the state that lmres status shows, 0 for the others. One node reports it, while it reaches the store.",
+        {"state": RUN_STATES},
+    ),
     # Node
     Metric("lmres_mode", "1 for the mode of the run, 0 for the other.", {"mode": MODES}),
     Metric("lmres_role", "1 for this node's current role, 0 for the others.", {"role": ROLES}),
@@ -97,7 +105,7 @@ METRICS = (
         {"level": tuple(LEVELS)},
     ),
     # Snapshots and checkpoints
-    Metric("lmres_unprotected", "1 while this node's snapshots are enabled, but missing or incomplete."),
+    Metric("lmres_unprotected", "1 while this node has no usable snapshot: they are off, missing or incomplete."),
     Metric(
         "lmres_kept_step",
         "Newest step that is in memory for all ranks (restorable), agreed among the replicas (verified), "
@@ -110,7 +118,7 @@ METRICS = (
         {"state": KEPT_STEP_KINDS},
     ),
     Metric("lmres_checkpoint_failing", "1 from a failed checkpoint write on this node until a write succeeds."),
-    Metric("lmres_worst_lag_seconds", "Maximum training time that a fault would have cost in the last minute."),
+    Metric("lmres_worst_lag_seconds", "Highest age of the restorable snapshot in the last minute."),
     Metric("lmres_worst_lag_steps", "Maximum number of steps that a fault would have cost in the last minute."),
     Metric("lmres_safe_after_seconds", "Maximum time until a snapshot could survive a node loss, in the last minute."),
     Metric("lmres_verified_age_seconds", "Age of the newest state that has passed replay."),
@@ -216,6 +224,8 @@ class MetricsAggregator:
         self._trial_generations: set[int] = set()
         """The generations of the updates that have not been accepted."""
         self._is_waiting_for_update = False
+        self.run_state: RunStateName | None = None
+        """The state of the run, on the node that reports it."""
         self._step_tracker = StepTracker()
         self._vault_summary: VaultSummary | None = None
         self._vault_gauges: MetricValues = {}
@@ -294,7 +304,7 @@ class MetricsAggregator:
             if lease.keeping is None:
                 self._vault_gauges = {}
             else:
-                self._vault_gauges = _snapshot_gauges(lease.keeping, lease.step)
+                self._vault_gauges = _snapshot_gauges(lease.keeping, lease.step or None)
 
         is_waiting = outcome.alert and outcome.needs_standby
         gauges = _unlabeled(
@@ -305,7 +315,7 @@ class MetricsAggregator:
         gauges["lmres_role"] = _one_hot(outcome.status, ROLES)
         gauges |= self._vault_gauges
         if has_slot:
-            gauges |= _training_gauges(inputs)
+            gauges |= _training_gauges(inputs, plan)
         if plan is not None:
             skipped_steps = sum(last - first + 1 for first, last in plan.skipped)
             gauges |= _unlabeled(lmres_generation=plan.generation, lmres_skipped_steps=skipped_steps)
@@ -320,6 +330,8 @@ class MetricsAggregator:
         values = {name: dict(series) for name, series in self._counters.items()}
         values |= self._gauges
         values |= self._quorum_gauges
+        if self.run_state is not None:
+            values["lmres_run_state"] = _one_hot(self.run_state, RUN_STATES)
         values |= _unlabeled(lmres_waiting_for_update=self._is_waiting_for_update)
         if self._last_cycle_ms:
             values |= _unlabeled(lmres_heartbeat_age_seconds=(now_ms - self._last_cycle_ms) / 1000)
@@ -344,10 +356,15 @@ def _unlabeled(**values: float | None) -> MetricValues:
     return {name: {(): float(value)} for name, value in values.items() if value is not None}
 
 
-def _training_gauges(inputs: CycleInputs) -> MetricValues:
+def _training_gauges(inputs: CycleInputs, plan: Plan | None) -> MetricValues:
     is_unprotected = any(isinstance(report, Unprotected) and report.reason for report in inputs.reports)
     is_refused = any(isinstance(report, ResumeWarning) and report.is_blocking for report in inputs.reports)
-    gauges = _unlabeled(lmres_unprotected=is_unprotected or is_refused, lmres_step=inputs.lease.step)
+    vault = inputs.lease.keeping
+    has_snapshot = vault is not None and bool(vault.safe_step or (plan is not None and plan.recovery_step))
+    gauges = _unlabeled(
+        lmres_unprotected=is_unprotected or is_refused or not has_snapshot,
+        lmres_step=inputs.lease.step or None,  # Workers report 0 until they have restored their step.
+    )
 
     curve = inputs.lease.losses
     if curve is not None and curve.points:

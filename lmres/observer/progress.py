@@ -8,7 +8,7 @@ functions here correct these values from the plan.
 from dataclasses import replace
 
 from lmres.observer.run import RoleName, RunState
-from lmres.rendezvous.protocol.planner.preemption import final_checkpoint_plan, pending_writers
+from lmres.rendezvous.protocol.planner.preemption import final_checkpoint_plan, pending_writers, was_stopped
 from lmres.rendezvous.protocol.records import Recovered, SaveResult, Stepped, VaultSummary
 from lmres.rendezvous.protocol.view import StoreView
 
@@ -67,7 +67,7 @@ def final_checkpoint_step(view: StoreView) -> int | None:
         return None
     if plan.writers:
         return plan.recovery_step
-    if plan.cause is not None:
+    if plan.cause is not None and not was_stopped(plan.exit_code or 0):
         return None
 
     parts = plan.parts or (plan,)

@@ -1,6 +1,6 @@
 """Derive the state of a run, the states of its replicas and the roles of its nodes from the store records."""
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
 from typing import Literal
 
@@ -32,7 +32,9 @@ from lmres.rendezvous.protocol.view import StoreView
 
 RunStateName = Literal[
     "forming",
+    "starting",
     "running",
+    "stalled",
     "recovering",
     "waiting_for_standby",
     "waiting_for_update",
@@ -44,6 +46,8 @@ RunStateName = Literal[
     "failed",
 ]
 TERMINAL_STATES = ("succeeded", "stopped", "failed")
+TRAINING_STATES = ("running", "stalled")
+"""The states in which the current workers have completed a step."""
 ReplicaState = Literal[
     "starting", "healing", "training", "leaving", "left_out", "recovering", "lost", "empty", "finished", "stopped"
 ]
@@ -83,10 +87,11 @@ class Unreadable:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RunState:
-    """The lifecycle state of a run, with a human-readable explanation."""
+    """The lifecycle state of a run, with an explanation. ``stalled_s`` is set in the state ``stalled``."""
 
     name: RunStateName
     reason: str
+    stalled_s: int | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -180,7 +185,10 @@ def replica_state(view: StoreView, group_records: StoreView) -> ReplicaState:
 
 
 def run_state(view: StoreView) -> RunState:
-    """Derive the state of the run from its records, and from what the planner is waiting for."""
+    """Derive the state of the run from its records, and from what the planner is waiting for.
+
+    The records do not show steps, so ``running`` only means that workers exist. Display ``shown_state`` instead.
+    """
     plan = view.newest_plan()
     if view.is_over:
         return _ending_state(view)
@@ -216,13 +224,40 @@ def run_state(view: StoreView) -> RunState:
         else:
             reason = "the worker group is forming"
         return RunState(name="recovering" if plan.generation > 1 else "forming", reason=reason)
-
-    counts_steps = view.config is not None and view.config.policy is not None
-    is_resuming = counts_steps and plan.generation > 1 and not recovery_reports(view, plan.generation)
-    if is_resuming:
-        reason = "the workers have restarted, but have not finished a step yet"
-        return RunState(name="running", reason=reason)
     return RunState(name="running", reason=decision.reason)
+
+
+def shown_state(snapshot: RunSnapshot, silent: Collection[str] = ()) -> RunState:
+    """Return the state for the status, the dashboard and the metrics. It is ``running`` only while steps are ending.
+
+    Args:
+        snapshot: The run's records and heartbeats.
+        silent: The nodes whose heartbeats have stopped, and which therefore cannot report a stall.
+    """
+    view = snapshot.view
+    state = run_state(view)
+    plan = view.newest_plan()
+    if state.name != "running" or plan is None or view.config is None or view.config.policy is None:
+        return state  # Without a policy, no steps are counted.
+
+    leases = {}
+    for node in plan.active:
+        entry = snapshot.leases.get(node.node_id)
+        if entry and entry.lease and entry.lease.step and view.is_live(node.node_id, entry.lease.incarnation):
+            leases[node.node_id] = entry.lease
+
+    if not recovery_reports(view, plan.generation):
+        first_step = max(part.recovery_step for part in plan.parts or (plan,))
+        if plan.generation == 1 and all((lease.step or 0) <= first_step for lease in leases.values()):
+            return RunState(name="starting", reason="the workers have started, but have not finished a step yet")
+        if plan.generation > 1 and not plan.generations:
+            return RunState(name="recovering", reason="the workers have restarted, but have not finished a step yet")
+
+    stalls_s = (lease.stalled_s or 0 for node_id, lease in leases.items() if node_id not in silent)
+    if stalled_s := min(stalls_s, default=0):
+        reason = f"no step has ended for {stalled_s} s: the program is evaluating or saving, or it hangs"
+        return RunState(name="stalled", reason=reason, stalled_s=stalled_s)
+    return state
 
 
 def _stopping_reason(view: StoreView, decision: Decision) -> str:

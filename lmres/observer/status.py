@@ -25,7 +25,17 @@ from lmres.observer.progress import (
     final_checkpoint_step,
     without_steps,
 )
-from lmres.observer.run import TERMINAL_STATES, ReplicaState, RoleName, RunSnapshot, RunState, RunStateName, Unreadable
+from lmres.observer.risks import Protection, Risks, assess_risks
+from lmres.observer.run import (
+    TERMINAL_STATES,
+    TRAINING_STATES,
+    ReplicaState,
+    RoleName,
+    RunSnapshot,
+    RunState,
+    RunStateName,
+    Unreadable,
+)
 from lmres.observer.store_host import SinglePointOfFailure, find_single_point_of_failure
 from lmres.policy.schema import AUTO, Policy
 from lmres.rendezvous.protocol.groups import group_of, group_view, group_views
@@ -38,7 +48,16 @@ from lmres.rendezvous.protocol.planner.preemption import slow_write_warning
 from lmres.rendezvous.protocol.planner.resume import Checkpointing
 from lmres.rendezvous.protocol.planner.vacancies import find_vacancies
 from lmres.rendezvous.protocol.quorum_history import count_final_steps, count_steps
-from lmres.rendezvous.protocol.records import Epoch, Member, QuorumHistory, Ready, Refused, Unprotected, VaultSummary
+from lmres.rendezvous.protocol.records import (
+    Epoch,
+    Member,
+    QuorumHistory,
+    Ready,
+    Refused,
+    ResumeWarning,
+    Unprotected,
+    VaultSummary,
+)
 from lmres.rendezvous.protocol.view import StoreView
 from lmres.scout.hangs.in_force import HangTimeouts
 from lmres.system.option_names import OptionNames
@@ -52,6 +71,7 @@ LATE_HEARTBEAT_INTERVALS = 2.5
 """Number of intervals after which a heartbeat is late. The protocol uses the same threshold for a silent lease."""
 NO_ANSWER_S = 4.0
 """The minimum time without a heartbeat from any agent, after which the records no longer describe the run."""
+_ONE_COPY = "the training state has only one copy in memory, which is lost if its host fails"
 _NO_STANDBY_CONSEQUENCES = {
     "wait": "the run waits for one to join",
     "shrink": "the remaining nodes continue, and keep the training state only if it can be resharded",
@@ -184,7 +204,10 @@ class RunStatus:
         refused: The agents that could not join.
         not_covered: The failures that the run is not protected against, given its settings, standbys and snapshots.
         way_back: The outcome of the last resume; in quorum mode, the worst among the replicas.
-        lag: The worst snapshot lag among the active nodes, or None until a snapshot is safe.
+        risks: What a ``failure`` and a ``lost_job`` would lose now: ``steps``, their ``work_s``, and the ``outcome``. A
+            figure is None if it is unknown. None while the run does not train.
+        lag: The most steps that a recent failure would have lost, and their duration. It is no bound on later ones.
+            None until a snapshot is safe.
         epoch: The membership epoch, in quorum mode.
         steps_by_replicas: The number of steps that each number of replicas has trained, in quorum mode.
         untrained_batches: The number of batches that were skipped while their replica was missing, or None if the
@@ -194,7 +217,8 @@ class RunStatus:
         verified_age_s: The age of the newest state that replay has verified, or None if unknown.
         health: ``ok`` only if the run has succeeded, or is running without warnings. Otherwise ``warning``,
             ``stopped`` or ``failed``.
-        warnings: The problems that need attention, most severe first.
+        warnings: The problems that need attention, most severe first. What the run's settings imply, and so cannot
+            change, is only in ``not_covered``.
         cost_share: The fraction of the time that protection costs in total, on the rank where it costs most.
             None until the steady cost of the current workers is known.
         cost_parts: That fraction by source: ``steps``, ``captures``, ``copies``, ``replays`` and ``beside``.
@@ -255,6 +279,7 @@ class RunStatus:
     startup_cost_s: float | None = None
     durable_step: int | None = None
     stalled_s: int | None = None
+    risks: Risks | None = None
 
 
 def build_status(
@@ -264,7 +289,7 @@ def build_status(
     view = snapshot.view
     config = view.config
     plan = view.newest_plan()
-    state = _observed_state(view, heartbeats)
+    state = _observed_state(snapshot, heartbeats)
     stop = view.stop_request()
     policy = run.run_policy(config)
     mode = policy.mode if policy is not None else "restart"
@@ -284,8 +309,9 @@ def build_status(
         _node_status(member, snapshot, heartbeats.get(member.node_id), local_world_size or 0) for member in members
     ]
     step = max((node.step for node in nodes if node.role == "active" and node.step is not None), default=None)
+    recorded_state = run.run_state(view)
     for index, node in enumerate(nodes):
-        vault = current_vault_summary(group_view(view, node.replica), state, node.role, node.state, step)
+        vault = current_vault_summary(group_view(view, node.replica), recorded_state, node.role, node.state, step)
         replica_state = None
         if node.replica is not None:
             replica_state = replica_states[node.replica]
@@ -339,7 +365,9 @@ def build_status(
         refused=view.refusals(),
         not_covered=(
             *_protection_warnings(nodes),
-            *_coverage_gaps(policy, nodes),
+            *_policy_gaps(policy),
+            *_redundancy_gaps(view, policy),
+            *_standby_gaps(policy, nodes),
             *total_loss_risks(policy, store_host, view.option_names),
         ),
         unreadable=run.unreadable_records(snapshot),
@@ -360,14 +388,14 @@ def build_status(
         history=history,
         restorable_step=restorable_step,
         durable_step=durable_step,
-        stalled_s=_stalled_s(active) if state.name == "running" else None,
+        stalled_s=state.stalled_s,
         losses=loss_history(snapshot),
         single_point_of_failure=store_host,
         code=code_status(view, step, pinned),
         clocks=clocks,
         clock_note=clocks.observer_note(),
     )
-    return _with_health(status, view, policy)
+    return _with_health(replace(status, risks=_risks(status, view, policy)), view, policy)
 
 
 def _display_order(node: NodeStatus) -> tuple[bool, str, int, str]:
@@ -375,9 +403,10 @@ def _display_order(node: NodeStatus) -> tuple[bool, str, int, str]:
     return is_inactive, node.role, node.slot or 0, node.node_id
 
 
-def _observed_state(view: StoreView, heartbeats: Mapping[str, LeaseAge]) -> RunState:
+def _observed_state(snapshot: RunSnapshot, heartbeats: Mapping[str, LeaseAge]) -> RunState:
     """Return the state that the records show, unless no agent is left to keep them up to date."""
-    state = run.run_state(view)
+    view = snapshot.view
+    state = run.shown_state(snapshot, [node_id for node_id, heartbeat in heartbeats.items() if not heartbeat.moved])
     members = view.live_members()
     ages_s = [heartbeats[member.node_id].age_s for member in members if member.node_id in heartbeats]
     if state.name in TERMINAL_STATES or not ages_s or len(ages_s) < len(members):
@@ -397,17 +426,30 @@ def _durable_step(view: StoreView, nodes: Sequence[NodeStatus]) -> int | None:
     return final_step or max(filter(None, reported_steps), default=None)
 
 
-def _stalled_s(active: Sequence[NodeStatus]) -> int | None:
-    """Return for how long no node has ended a step. A node without heartbeats cannot report its stall."""
-    reporting = [node for node in active if node.step and node.heartbeat_moved is not False]
-    return min((node.stalled_s or 0 for node in reporting), default=0) or None
+def _step_s(vaults: Sequence[VaultSummary]) -> float | None:
+    """Return the usual duration of a step, or None until it is measured."""
+    measured_s = [vault.interval_choice.step_s for vault in vaults if vault.interval_choice]
+    if not any(measured_s):
+        measured_s = [vault.lag_s / vault.lag_steps for vault in vaults if vault.lag_s and vault.lag_steps]
+    return max(measured_s, default=0.0) or None
 
 
-def _stall_warnings(status: RunStatus, active: Sequence[NodeStatus]) -> list[str]:
-    if status.stalled_s is not None:
-        return [f"no step has ended for {status.stalled_s} s"]
-    stalled = {node.node_id: node.stalled_s for node in active if node.stalled_s}
-    return [f"{format_names(list(stalled))}: no step has ended for {min(stalled.values())} s"] if stalled else []
+def _risks(status: RunStatus, view: StoreView, policy: Policy | None) -> Risks | None:
+    """Return what a failure would lose now, or None unless the current workers have completed a step."""
+    if status.state not in TRAINING_STATES:
+        return None
+    vaults = [node.state for node in status.nodes if node.role == "active" and node.state is not None]
+    resume_warnings = (group.by_node(ResumeWarning, group.generation) for group in group_views(view))
+    protection = Protection(
+        has_snapshots=Checkpointing.from_policy(policy).enabled,
+        has_directory=policy is not None and policy.checkpoint.durable.directory is not None,
+        is_refused=any(record.is_blocking for by_node in resume_warnings for record in by_node.values()),
+        memory_step=status.restorable_step,
+        files_step=status.durable_step,
+        copies=min((vault.copies for vault in vaults), default=0),
+        replicas=sum(replica.state == "training" for replica in status.replicas),
+    )
+    return assess_risks(protection, status.step, _step_s(vaults))
 
 
 def _overhead_budget(policy: Policy | None) -> float | None:
@@ -486,22 +528,17 @@ def _with_health(status: RunStatus, view: StoreView, policy: Policy | None) -> R
 def _warnings(status: RunStatus, view: StoreView, policy: Policy | None) -> Iterator[str]:
     """Yield the warnings for a run, most severe first.
 
-    Checkpoints and a replicated store are optional, so their absence causes no warning.
+    A warning is something that can come and go. What follows from the run's settings would hide it, and is left out.
     """
     nodes = [node for node in status.nodes if node.role in ("active", "standby")]
     active = [node for node in nodes if node.role == "active"]
-    if status.state == "running":
-        yield from _stall_warnings(status, active)
+    stalls_s = {node.node_id: node.stalled_s for node in active if node.stalled_s}
+    if status.state == "running" and stalls_s:
+        yield f"{format_names(list(stalls_s))}: no step has ended for {min(stalls_s.values())} s"
     yield from _protection_warnings(nodes)
 
-    if status.state == "running" and policy is not None:
-        is_resuming = (
-            status.generation > 1 and not status.replicas and not run.recovery_reports(view, status.generation)
-        )
-        if is_resuming:
-            yield "the restarted workers have not completed a step yet"
-        if Checkpointing.from_policy(policy).enabled:
-            yield from _redundancy_warnings(active, status.replicas, policy)
+    if status.state in TRAINING_STATES and Checkpointing.from_policy(policy).enabled:
+        yield from _redundancy_warnings(active, status.replicas, _possible_copies(view, policy))
 
     write_times = [(node.state.write_s, node.node_id) for node in active if node.state and node.state.write_s]
     if write_times and policy is not None:
@@ -511,7 +548,7 @@ def _warnings(status: RunStatus, view: StoreView, policy: Policy | None) -> Iter
 
     idle_replicas = []
     for replica in status.replicas:
-        if replica.state not in ("training", "finished"):
+        if replica.state not in ("training", "finished") and status.state not in ("forming", "starting"):
             idle_replicas.append((f"replica {replica.replica}", f"not training ({replica.state.replace('_', ' ')})"))
     yield from _group_by_problem(idle_replicas)
 
@@ -520,7 +557,9 @@ def _warnings(status: RunStatus, view: StoreView, policy: Policy | None) -> Iter
         missing_nodes = growth.missing_node_count(view, plan)
         if missing_nodes:
             yield f"the group has only {len(plan.active)} of {len(plan.active) + missing_nodes} nodes"
-    yield from _coverage_gaps(policy, nodes, warnings_only=True)
+    has_room_for_standby = (status.max_nodes or 0) > (status.min_nodes or 0)
+    if has_room_for_standby and not _has_dynamic_world(policy):  # In a dynamic world, all nodes train.
+        yield from _standby_gaps(policy, nodes)
 
     late_s = LATE_HEARTBEAT_INTERVALS * heartbeat_interval_s(view)
     yield from _group_by_problem(
@@ -543,7 +582,16 @@ def _warnings(status: RunStatus, view: StoreView, policy: Policy | None) -> Iter
         yield "some records of the run cannot be read"
 
 
-def _redundancy_warnings(active: Sequence[NodeStatus], replicas: Sequence[ReplicaStatus], policy: Policy) -> list[str]:
+def _possible_copies(view: StoreView, policy: Policy | None) -> int:
+    """Return the number of in-memory copies that the policy asks for and that the run's size allows."""
+    if policy is None or view.config is None:
+        return 0
+    return min(policy.checkpoint.replicas, view.config.max_nodes)
+
+
+def _redundancy_warnings(
+    active: Sequence[NodeStatus], replicas: Sequence[ReplicaStatus], possible_copies: int
+) -> list[str]:
     training_replicas = sum(1 for replica in replicas if replica.state == "training")
     other_replicas = max(0, training_replicas - 1)
 
@@ -551,7 +599,7 @@ def _redundancy_warnings(active: Sequence[NodeStatus], replicas: Sequence[Replic
     for node in active:
         if node.unprotected or node.replica_state not in (None, "training"):
             continue
-        if problem := _redundancy_problem(node.state, other_replicas, policy):
+        if problem := _redundancy_problem(node.state, other_replicas, possible_copies):
             problems.append((node.node_id, problem))
     return _group_by_problem(problems)
 
@@ -564,7 +612,7 @@ def heartbeat_interval_s(view: StoreView) -> float:
     return min(60_000, max(0, interval_ms)) / 1000
 
 
-def _redundancy_problem(vault: VaultSummary | None, other_replicas: int, policy: Policy) -> str:
+def _redundancy_problem(vault: VaultSummary | None, other_replicas: int, possible_copies: int) -> str:
     """Return a warning if a node's training state has too few in-memory copies, or else an empty string.
 
     Each of the ``other_replicas`` that are training counts as one additional copy.
@@ -573,12 +621,10 @@ def _redundancy_problem(vault: VaultSummary | None, other_replicas: int, policy:
         return "no step can be restored yet"
 
     copies = vault.copies + other_replicas
-    target_copies = max(vault.copies_wanted + other_replicas, policy.checkpoint.replicas)
-    if copies == 1:
-        return "the training state has only one copy in memory, which is lost if its host fails"
-    if copies < target_copies:
-        return f"the training state has {copies} copies instead of {target_copies}"
-    return ""
+    target_copies = max(vault.copies_wanted + other_replicas, possible_copies)
+    if copies >= target_copies:
+        return ""
+    return _ONE_COPY if copies == 1 else f"the training state has {copies} copies instead of {target_copies}"
 
 
 def _node_problems(node: NodeStatus, late_s: float) -> Iterator[str]:
@@ -612,8 +658,8 @@ def _group_by_problem(problems: Sequence[tuple[str, str]]) -> list[str]:
 def _snapshot_lag(nodes: Sequence[NodeStatus]) -> MeasuredLag | None:
     """Return the worst lag of the safe snapshots behind training, or None if no active node has measured it.
 
-    A vault's measurement ends at its last safe step. If training has since moved further ahead, the lag is extrapolated
-    from the typical step time.
+    A vault's measurement ends at its last safe step, so the steps since then count too. The seconds are those of the
+    steps: the vault's own figure also grows while no step ends.
     """
     vaults = []
     current_lags = []
@@ -627,14 +673,11 @@ def _snapshot_lag(nodes: Sequence[NodeStatus]) -> MeasuredLag | None:
 
     measured_steps = max(vault.lag_steps or 0 for vault in vaults)
     measured_s = max(vault.lag_s or 0.0 for vault in vaults)
-    step_s = max((vault.interval_choice.step_s for vault in vaults if vault.interval_choice), default=0.0)
-    if not step_s and measured_steps:
-        step_s = measured_s / measured_steps
-
     lag_steps = max(measured_steps, *current_lags)
+    step_s = _step_s(vaults)
     return MeasuredLag(
         safe_after_s=max(vault.safe_after_s or 0.0 for vault in vaults),
-        lag_s=measured_s + (lag_steps - measured_steps) * step_s,
+        lag_s=measured_s if step_s is None else round(lag_steps * step_s, 3),
         lag_steps=lag_steps,
     )
 
@@ -774,7 +817,7 @@ def _advice(
     """
     config = view.config
     plan = view.newest_plan()
-    if state.name == "running" and plan is not None and policy is not None and policy.mode != "quorum":
+    if state.name in TRAINING_STATES and plan is not None and policy is not None and policy.mode != "quorum":
         return _growth_advice(view, plan, policy)
 
     if state.name == "waiting_for_update":
@@ -840,40 +883,39 @@ def total_loss_risks(policy: Policy | None, store_host: SinglePointOfFailure | N
     return lines
 
 
-def _coverage_gaps(policy: Policy | None, nodes: Sequence[NodeStatus], *, warnings_only: bool = False) -> list[str]:
-    """Describe the failures that the run cannot detect or recover from with its policy and standbys.
-
-    Args:
-        policy: The run's policy, if it has one.
-        nodes: The nodes to search for a healthy standby.
-        warnings_only: Omit gaps that deserve no warning: a disabled corruption check, and the lack of a standby in a
-            dynamic world, where all nodes train.
-    """
+def _policy_gaps(policy: Policy | None) -> list[str]:
+    """Describe the failures that the run cannot detect or recover from with its policy."""
     lines = []
-    keeps_state = Checkpointing.from_policy(policy).enabled
-    is_quorum = policy is not None and policy.mode == "quorum"
     if policy is None or not policy.detection.enabled:
         lines.append("hangs, stragglers, silent corruption and unhealthy hosts are not detected (detection is off)")
-    elif not warnings_only:
-        reason = comparison_disabled_reason(policy)
-        if reason:
-            lines.append(f"silent corruption is not detected, because {reason}")
+    elif reason := comparison_disabled_reason(policy):
+        lines.append(f"silent corruption is not detected, because {reason}")
 
     if policy is None:
         lines.append(
             "no policy was given: lmres is not active inside the workers, and cannot track exceptions or steps"
         )
-    if not keeps_state:
-        trigger = "if all replicas are lost," if is_quorum else "after a failure"
+    if not Checkpointing.from_policy(policy).enabled:
+        trigger = "if all replicas are lost," if policy is not None and policy.mode == "quorum" else "after a failure"
         lines.append(f"training state is not kept: {trigger} the program starts from its own checkpoint, or at step 0")
-
-    has_healthy_standby = any(node.role == "standby" and not node.reason for node in nodes)
-    is_standby_optional = warnings_only and _has_dynamic_world(policy)
-    if not has_healthy_standby and not is_standby_optional:
-        on_no_standby = policy.recovery.on_no_standby if policy is not None else "wait"
-        if is_quorum and on_no_standby != "fail":
-            consequence = "its replica is missing until one joins"
-        else:
-            consequence = _NO_STANDBY_CONSEQUENCES[on_no_standby]
-        lines.append(f"there is no standby: if a node is lost, {consequence}")
     return lines
+
+
+def _redundancy_gaps(view: StoreView, policy: Policy | None) -> list[str]:
+    """Say so if the run can never have a second copy of its state. In quorum mode, another replica is one."""
+    if policy is None or view.config is None or not Checkpointing.from_policy(policy).enabled:
+        return []
+    has_replicas = policy.mode == "quorum" and view.config.max_nodes > policy.quorum.replica_nodes
+    return [_ONE_COPY] if _possible_copies(view, policy) == 1 and not has_replicas else []
+
+
+def _standby_gaps(policy: Policy | None, nodes: Sequence[NodeStatus]) -> list[str]:
+    """Describe what the loss of a node would lead to, if there is no healthy standby."""
+    if any(node.role == "standby" and not node.reason for node in nodes):
+        return []
+    on_no_standby = policy.recovery.on_no_standby if policy is not None else "wait"
+    if policy is not None and policy.mode == "quorum" and on_no_standby != "fail":
+        consequence = "its replica is missing until one joins"
+    else:
+        consequence = _NO_STANDBY_CONSEQUENCES[on_no_standby]
+    return [f"there is no standby: if a node is lost, {consequence}"]

@@ -97,6 +97,7 @@ _RECOVERY_FIELDS = {
     "exact": "whether the resume is exact so far; a later `resume_degraded` corrects this",
     "reason": "why the resume was not exact",
     "steps_lost": "the number of steps that are repeated; `null` if unknown",
+    "step_s": "the usual seconds of a step, for the cost of repeating them; `null` if this node has not measured it",
     "verified": "what was compared with the run before the restart, and matched: `weights` (fingerprints),"
     " `batches` (hashes) or `none`",
     **{name: f"seconds until {end}" for name, end in PHASE_ENDS.items()},

@@ -17,6 +17,13 @@ def test_hang_of_a_stopped_worker(golden: Golden) -> None:
     story.looks("c").commits()
 
 
+def test_hang_is_named_in_the_plan_of_a_stop(golden: Golden) -> None:
+    story = golden(watched(nodes="abc", standbys="d"))
+    assert story.looks("a", alarm=True).operator_stops().waits().uninspected == ("b", "c")
+    plan = story.looks("b", entered=9, phase="loader").looks("c").commits()
+    assert (plan.action, plan.exit_code, plan.failure_class, plan.cause and plan.cause.rank) == ("stop", 77, "hang", 1)
+
+
 def test_hang_again_moves_the_slot(golden: Golden) -> None:
     story = golden(watched(nodes="abc", standbys="d"))
     story.looks("a", alarm=True).looks("b", entered=9, phase="loader").looks("c").commits()

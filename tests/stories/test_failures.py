@@ -43,7 +43,7 @@ def test_a_worker_is_killed_then_raises_and_then_a_node_is_lost(tmp_path):
                 return choices[0] and choices[0].between_failures_s
 
             assert 150 <= run.wait("the interval's reason", expected_s) < 300, "ten minutes, and three failures"
-        outputs = [lmres(run.cluster, command) for command in ("status", "incidents")]
+        outputs = [lmres(run.cluster, *words) for words in (("status", "-v"), ("incidents",))]
         run.end()
         assert_no_internal_words(run.cluster, *outputs)
         assert [each[:2] for each in incidents_in_files(run.cluster)] == [("recovered", "exact")] * 3

@@ -32,6 +32,7 @@ from lmres.outputs.journal import (
     database_of,
     find_entry,
     node_file,
+    parents_of,
     read_journals,
     series_of,
 )
@@ -162,6 +163,20 @@ class OutputKeeper(StepListener):
         """Return whether the training has written a file."""
         entry = self.find_entry(resolve_path(path))
         return entry is not None and entry.is_observed
+
+    def output_folders(self) -> set[str]:
+        """Return the folders into which any rank's training has written files that it has not read back.
+
+        A folder that the run has created passes this on to its parent, as ``out/step-10`` does to ``out``.
+        """
+        folders = set()
+        for journal in (self.journal, *self._peer_journals()):
+            for path, entry in journal.entries.items():
+                for folder in parents_of(path) if entry.is_observed and not entry.is_read else ():
+                    folders.add(folder)
+                    if folder not in journal.folders:
+                        break
+        return folders
 
     def is_of_run(self, path: str) -> bool:
         """Return whether the training has written a file, or the run has created a folder."""

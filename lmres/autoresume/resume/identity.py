@@ -27,7 +27,9 @@ from collections.abc import Callable, Collection, Sequence
 from dataclasses import replace
 from pathlib import Path
 
+from lmres.adapters.snapshots.outputs import OutputKeeper
 from lmres.adapters.variables.difference import VariableDifference
+from lmres.adapters.variables.withheld import placeholder_of
 from lmres.adapters.verification.verifier import join_findings
 from lmres.autoresume.program import hyperparameters
 from lmres.autoresume.program.inputs import ARGUMENT_PREFIX, hash_files
@@ -50,7 +52,11 @@ _TIMESTAMP = re.compile(r"\d{6}|\d\d[-_:]\d\d[-_:]\d\d")
 
 
 def check_new_job(
-    attempt: ResumeAttempt, writer: VariableWriter, changes: SetupChanges, fail: Callable[[StateMismatch], None]
+    attempt: ResumeAttempt,
+    writer: VariableWriter,
+    changes: SetupChanges,
+    outputs: OutputKeeper,
+    fail: Callable[[StateMismatch], None],
 ) -> None:
     """Raise ``StateMismatch`` if a new job is a different training from the one that took the snapshot.
 
@@ -61,6 +67,7 @@ def check_new_job(
         attempt: The resume attempt, at the end of the setup.
         writer: Has the differences in the program's variables.
         changes: Classifies these differences.
+        outputs: Knows where the earlier job has written.
         fail: Terminates the process, for a mismatch that shows only when the loop turns out to be empty.
     """
     settings = attempt.settings
@@ -89,6 +96,7 @@ def check_new_job(
     loaded = map(Path, attempt.user_checkpoints.loaded_paths)
     saved = [path for path in loaded if places.is_loop_output(attempt.engine, path)]
     own_paths = {str(each) for path in saved for each in (path, path.parent)}
+    own_paths |= _new_output_folders(writer.setup_differences, outputs.output_folders())
     changed += writer.compare_jobs(settings.job_began_s, own_paths)
     if changed and settings.is_finished and attempt.engine.end_listener is not None:
         error = StateMismatch(
@@ -96,6 +104,18 @@ def check_new_job(
             f" settings differ: {join_findings(changed)}"
         )
         attempt.engine.end_listener.set_empty_loop_callback(functools.partial(fail, error))
+
+
+def _new_output_folders(differences: Sequence[VariableDifference], old_folders: Collection[str]) -> set[str]:
+    """Return the absolute paths that have replaced one of the earlier job's output folders in the variables.
+
+    Such a folder may exist already and hold files, as data would. The snapshot may have only a hash of the old name.
+    """
+    names = {name for folder in old_folders for name in (folder, os.path.relpath(folder))}
+    names |= {f"./{name}" for name in names} | {f"{name}/" for name in names}
+    names |= set(map(placeholder_of, names))
+    changed = (diff for diff in differences if type(diff.saved) is type(diff.live) is str)
+    return {os.path.abspath(diff.live) for diff in changed if diff.saved in names}  # noqa: PTH100
 
 
 class IdentityCheck:

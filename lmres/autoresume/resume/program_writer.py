@@ -235,7 +235,7 @@ class ProgramWriter(VariableWriter):
         )
 
     def compare_jobs(self, job_began_s: float, own_paths: Collection[str]) -> Sequence[VariableDifference]:
-        """Log and return how a new job differs. ``own_paths`` are user checkpoints of this run, and so no data."""
+        """Log and return how a new job differs. ``own_paths`` are checkpoints and outputs, and so no data."""
         unread = {self._path_of(source.node) for source in self._source_counts}  # the earlier baseline had begun them
         differences = [diff for diff in self.setup_differences if diff.path not in unread]
         data_changes = [

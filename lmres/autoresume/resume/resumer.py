@@ -554,7 +554,7 @@ class Resumer(ResumeListener):
         writer = None
         with attempt.best_effort(VARIABLES_LABEL, required=True):
             writer = attempt.writer_class.after_setup(attempt, frame, setup_walk, changes)
-            check_new_job(attempt, writer, changes, self._fail)
+            check_new_job(attempt, writer, changes, self._outputs, self._fail)
 
         user_checkpoint = CheckpointChoice(
             attempt,

@@ -41,19 +41,22 @@ class AccessMonitor:
                 log.warning("commands with another home cannot reach the run from this host: %s", error)
         if self._needs_warning and is_first_decider and agent.view.generation:
             self._needs_warning = False
-            log.warning("%s. To secure the next run, %s", self._describe_exposure(), make_secret_advice())
+            for line in (*self._describe_exposure(), f"to secure the next run, {make_secret_advice()}"):
+                log.warning("%s", line)
 
-    def _describe_exposure(self) -> str:
+    def _describe_exposure(self) -> tuple[str, str]:
+        """Return a log line with the cause, and one with its consequences."""
         if self._connection.secret is None:
             return (
-                "this run has no secret, because its hosts are not known to share a home or a checkpoint directory. "
-                f"So {NO_SECRET_WARNING}"
+                "this run has no secret, because its hosts are not known to share a home or a checkpoint directory",
+                f"so {NO_SECRET_WARNING}",
             )
         first_guest = self._connection.access.first_guest
         reason = "its hosts are not known to share a home or a checkpoint directory"
         if first_guest is not None:
             reason = f"it has admitted {first_guest}, which shares no home or checkpoint directory with the first host"
         return (
-            f"this run is not private, because {reason}. So no code or compiler cache is sent between hosts, and "
-            "another host's agent can take a vacant place without a proof. Other users' commands are refused"
+            f"this run is not private, because {reason}",
+            "so no code or compiler cache is sent between hosts, and any host's agent can take a vacant place. Other"
+            " users' commands are refused",
         )

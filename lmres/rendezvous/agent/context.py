@@ -29,6 +29,9 @@ class MetricsSink(Protocol):
 
     def add_cycle(self, outcome: CycleOutcome, inputs: CycleInputs, slot: int | None) -> None: ...
 
+    def set_reports_state(self, reports_state: bool) -> None:
+        """Say whether this agent is the one that reports the state of the run."""
+
     def close(self) -> None: ...
 
 

@@ -53,9 +53,7 @@ _HISTORY_TIMEOUT_S = 5.0
 _HURRIED_HISTORY_TIMEOUT_S = 1.0
 """How long an exiting agent waits to record the end of its job: normally, and after a signal or an outage."""
 _GLOO_VARIABLE = "GLOO_SOCKET_IFNAME"
-SINGLE_HOST_WARNING = (
-    ", so no recovery is possible while this host is lost (with store_type=etcd, three hosts share the store)"
-)
+SINGLE_HOST_WARNING = ", so no recovery is possible while this host is lost (see store_type=etcd)"
 
 
 class AgentNode:
@@ -248,6 +246,7 @@ class AgentNode:
             else:
                 slot = outcome.group
             self._metrics.add_cycle(outcome, inputs, slot)
+            self._metrics.set_reports_state(agent.cache.registered and agent.cache.decider_index() == 0)
 
         notifier = self._extensions.notifier
         if notifier is None:

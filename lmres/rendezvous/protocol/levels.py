@@ -96,7 +96,7 @@ class ReportedResume:
         if self.level != "exact":
             return f"level {self.level}"
         if self.is_verifying:
-            return "level not known yet (the result is still being compared with the run before the restart)"
+            return "level not known yet (still being compared)"
         if self.matching_steps:
             return f"level exact ({self.matching_steps} repeated steps match)"
         return f"level exact (the {self.verified} match)"
@@ -197,9 +197,10 @@ class ResumeLevelTracker:
             if level_severity(level) <= level_severity(previous.level):
                 return
             step = min(step, previous.step)  # a later message may name a later step
-        self._reported = ReportedResume(
-            level=level, step=step, reason=reason, steps_lost=max(0, self.completed_steps - step)
-        )
+        steps_lost: int | None = max(0, self.completed_steps - step)
+        if not self.plan.from_generation:  # A new job does not know how far the earlier one has got after its files.
+            steps_lost = steps_lost or None
+        self._reported = ReportedResume(level=level, step=step, reason=reason, steps_lost=steps_lost)
 
     @property
     def result(self) -> ReportedResume:

@@ -955,6 +955,7 @@ class Recovered:
         verified: What the workers compared with the first execution of the repeated steps.
         start_parts: The seconds spent on each startup activity in ``phases.START_PART_DESCRIPTIONS``.
         proved_by: See ``ReportedResume.proved_by``.
+        step_s: The usual duration of a step, if this node has measured it.
     """
 
     generation: int
@@ -968,6 +969,7 @@ class Recovered:
     verified: str = "none"
     start_parts: dict[str, float] | None = None
     proved_by: str | None = None
+    step_s: float | None = None
 
 
 @store_record("reg/unprotected/{generation}/{node_id}")

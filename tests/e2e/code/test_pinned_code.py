@@ -173,5 +173,5 @@ def test_a_new_job_tells_noise_from_an_edit(tmp_path: Path) -> None:
         _, _, unchanged, edited = shell.log.split("lmres run: run same")
         assert "no edit explains these differences from the earlier job: nonce" in unchanged
         assert "not exactly" not in unchanged
-        assert "not exactly, and repeats 0 steps: max_tokens was 2000000000.0, is 3000000000.0\n" in edited
+        assert "not exactly: max_tokens was 2000000000.0, is 3000000000.0\n" in edited
         assert "other names or paths: corpus has changed" in edited

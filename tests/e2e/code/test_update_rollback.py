@@ -139,7 +139,7 @@ def test_a_run_with_a_bug_waits_for_its_fix(tmp_path: Path) -> None:
         assert (first_fix.outcome, first_fix.step) == ("applied", 0), f"{first_fix}\n{run.logs()}"
 
         node.wait_event("waiting_for_update", generation=first_fix.generation + 1)
-        assert "a bad sample" in lmres(run.cluster, "status", code=None)
+        assert "a bad sample" in lmres(run.cluster, "status", "-v", code=None)
         no_fix = update_to(run, BUG.replace("a bad sample", "still bad"))
         assert no_fix.outcome == "rolled_back" and "still bad" in no_fix.reason, f"{no_fix}\n{run.logs()}"
         node.wait_event("waiting_for_update", generation=no_fix.generation)

@@ -137,7 +137,7 @@ def test_with_a_directory_wrong_computing_is_undone_from_the_certified_files(tmp
             return [state for state in states if state and state["certified_step"]]
 
         assert {state["buffers"] for state in wait_until("a certified step", certified)} == {2}
-        assert mentions(" ".join(lmres(run.cluster, "status").split()), "has passed replay and is kept")
+        assert mentions(" ".join(lmres(run.cluster, "status", "-v").split()), "has passed replay and is kept")
         run.kill_worker(random.Random(1))
         run.assert_bitwise()
         (found,) = corruptions(run)
@@ -178,7 +178,7 @@ def test_replay_keeps_its_own_pace_and_verifies_a_state_again_after_a_restart(tm
         run.wait_held()
         age_s = wait_until("a verified state", lambda: value_of(run.cluster, "status")["verified_age_s"])
         wait_until("a higher age", lambda: value_of(run.cluster, "status")["verified_age_s"] > age_s)
-        assert mentions(" ".join(lmres(run.cluster, "status").split()), "has passed replay and is kept", "old)")
+        assert mentions(" ".join(lmres(run.cluster, "status", "-v").split()), "has passed replay and is kept", "old)")
 
         run.kill_worker(random.Random(1))
         run.assert_bitwise()

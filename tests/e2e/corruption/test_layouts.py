@@ -48,6 +48,6 @@ def test_status_says_how_much_of_the_model_is_covered(tmp_path: Path) -> None:
         run.cluster.form("a", "b")
         run.wait_held()
         wait_until("the whole model is covered", lambda: value_of(run.cluster, "status")["replayed_share"] == 1)
-        assert "100%" in lmres(run.cluster, "status")
+        assert "100%" in lmres(run.cluster, "status", "-v")
         assert {node["state"]["verified_step"] for node in value_of(run.cluster, "status")["nodes"]} == {None}
         assert not run.cluster.all_events("fault_detected")

@@ -173,7 +173,7 @@ def test_an_update_and_its_history_in_the_next_job(tmp_path: Path) -> None:
         assert "loss.backwards()" in rejected and "exit code 1" in rejected, rejected
         reader.paste()
         reader.wait_restorable(reader.events("plan_committed")[-1]["recovery_step"])
-        assert f"version 2: steps {switch + 1}-" in reader.type("lmres status")
+        assert f"version 2: steps {switch + 1}-" in reader.type("lmres status --verbose")
         assert "update_rolled_back" in reader.type("lmres incidents")
         assert f"steps 1-{switch}: version 1" in reader.paste()
 

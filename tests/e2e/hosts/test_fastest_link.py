@@ -74,7 +74,7 @@ def test_copies_and_a_standbys_fetch_use_the_fast_link(tmp_path):
         jobs[0].wait_for("state travels over ib0 .* Gb/s, instead of the store's network at .* would need .* s")
         first = jobs[0].host
         site.wait(
-            "the link in the status", lambda: "state travels over ib0" in " ".join(first.sh("lmres status").split())
+            "the link in the status", lambda: "state travels over ib0" in " ".join(first.sh("lmres status -v").split())
         )
         assert "state travels over ib0" in " ".join(
             first.sh("lmres doctor --rdzv-id train --rdzv-endpoint host0:29500 --trial-limit=0", check=False).split()

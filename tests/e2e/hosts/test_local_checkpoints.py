@@ -140,6 +140,7 @@ def test_the_status_tells_of_a_lost_host_and_of_a_failed_last_checkpoint_and_the
             status = store.ask("status")
             assert "run ends" not in status["reason"] and status["state"] in (
                 "running",
+                "stalled",
                 "recovering",
                 "waiting_for_standby",
             )

@@ -12,7 +12,7 @@ def test_advice_has_the_options_of_lmres_run_and_a_deleted_pod_returns_under_its
     with separate_hosts(tmp_path) as site:
         first, deleted = [site.add(f"host{rank}").run(LINE.format(rank)) for rank in range(2)]
         first.wait_for("the run is protected")
-        advice = first.log + first.host.sh("lmres status")
+        advice = first.log + first.host.sh("lmres status -v")
         assert advice.count("--checkpoints") == 2
         assert "checkpoint.durable.directory" not in advice and "--rdzv-id" not in advice
 

@@ -133,7 +133,8 @@ def test_the_page_on_watching_shows_real_output(tmp_path):
         story.wait_protected(standbys=1)
         site.wait("the steady cost", lambda: hosts[0].ask("status")["cost_share"])
 
-        outputs = {command: hosts[0].sh(command) for command in ("lmres status", "lmres incidents last")}
+        commands = ("lmres status", "lmres status --verbose", "lmres incidents last")
+        outputs = {command: hosts[0].sh(command) for command in commands}
 
     (tmp_path / "outputs.txt").write_text("".join(f"$ {command}\n{text}" for command, text in outputs.items()))
     for command, text in outputs.items():

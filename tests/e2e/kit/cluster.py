@@ -112,9 +112,9 @@ class Cluster(drill.Cluster):
         super().__exit__(kind, error, trace)
 
     def status_text(self) -> str:
-        """Return the output of ``lmres status``, with each run of white space as one space."""
+        """Return the output of ``lmres status --verbose``, with each run of white space as one space."""
         with contextlib.redirect_stdout(io.StringIO()) as output:
-            assert main(["status", f"--rdzv-endpoint={self.endpoint}", f"--rdzv-id={self.run_id}"]) == 0
+            assert main(["status", "-v", f"--rdzv-endpoint={self.endpoint}", f"--rdzv-id={self.run_id}"]) == 0
         return " ".join(output.getvalue().split())
 
     def store_pid(self) -> int:

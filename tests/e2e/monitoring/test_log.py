@@ -15,7 +15,7 @@ from tests.e2e.kit.running import PROGRAMS, running
 from tests.support.messages import mentions
 
 PROTECTED = "the run is protected"
-MAX_CHARS = 300
+MAX_CHARS = 240
 """Of a line, without the test's folder."""
 
 
@@ -57,7 +57,7 @@ def test_a_start_has_four_lines_and_a_recovery_five(tmp_path: Path, mode: str, n
     ) as agents:
         *others, victim, standby = agents.form(*names)
         logs = Logs(agents)
-        logs.wait([*others, victim], PROTECTED, "in use here", "no files", "checkpoint.durable.directory")
+        logs.wait([*others, victim], PROTECTED, "in memory", "no files", "checkpoint.durable.directory")
         logs.wait([standby], "a standby")
         logs.check(4)
 

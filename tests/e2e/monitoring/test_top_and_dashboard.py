@@ -14,8 +14,9 @@ from typing import Any
 from lmres.observer.client import Observer, RunAddress
 from lmres.observer.requests import stop_run
 from tests.e2e.kit.browser import browser
-from tests.e2e.kit.cluster import Cluster, cluster, wait_until
-from tests.e2e.kit.commands import value_of
+from tests.e2e.kit.cluster import Cluster, cluster, free_port, wait_until
+from tests.e2e.kit.commands import lmres, value_of
+from tests.e2e.kit.metrics import shown_states
 from tests.e2e.kit.running import running
 
 MAX_TABS = 60
@@ -78,7 +79,7 @@ def look_late(page: Any, url: str, lost: int) -> None:
     """Open the page after a recovery. The chart has what happened before, and the run lacks nothing."""
     page.get(url)
     wait_until("a green run", lambda: colour(page) == "green")
-    costs = rf"\d\d:\d\d:\d\d process crash: [\d.]+ s, {lost} steps? lost"
+    costs = rf"\d\d:\d\d:\d\d process crash: (over )?[\d.]+ s, {lost} steps? lost"
     wait_until("the cost of the failure", lambda: re.search(costs, page.find_element("class name", "chart").text))
     boxes = "return [...arguments].map(each => document.querySelector(each).getBoundingClientRect().toJSON())"
     line, band = page.execute_script(boxes, ".plot polyline", ".plot .band")  # at once: the page draws itself anew
@@ -169,9 +170,10 @@ def test_an_operator_watches_a_run(tmp_path: Path) -> None:
 def see_a_frozen_worker(page: Any, c: Cluster) -> None:
     pid = c.nodes["a"].worker_pids(2)[0]
     os.kill(pid, signal.SIGSTOP)
-    wait_for_text(page, "header", r"no step has ended for \d+ s")
+    wait_for_text(page, "header", r"(?s)stalled.*no step has ended for \d+ s")
     status = value_of(c, "status")
-    assert (status["health"], status["generation"]) == ("warning", 2) and status["stalled_s"] >= 3
+    assert (status["state"], status["health"], status["generation"]) == ("stalled", "warning", 2)
+    assert status["stalled_s"] >= 3
     os.kill(pid, signal.SIGCONT)
     wait_until("further steps", lambda: value_of(c, "status")["stalled_s"] is None)
 
@@ -205,6 +207,7 @@ def test_the_page_never_shows_old_figures_as_live_and_outlasts_its_server_and_it
                 url = address_in(tmp_path / "first")
                 page.get(url)
                 wait_for_text(page, "main", r"(?s)Step in files\s+\d.*process crash")
+                wait_for_text(page, "h1", "running$")  # one host has only advice, and no warning
                 see_a_frozen_worker(page, c)
                 click_twice(page)
                 server.send_signal(signal.SIGSTOP)
@@ -233,7 +236,12 @@ def test_the_page_never_shows_old_figures_as_live_and_outlasts_its_server_and_it
                     node.wait_event("training_resumed")
                     wait_for_text(page, "h1", "running")
                     wait_for_text(page, "main", "incident 1:2")
-                    assert [each["job"] for each in value_of(c, "incidents")["incidents"]] == [1]
+                    wait_for_text(page, "#incident-1\\:3", "(?s)job lost.*(at least|not known)")
+                    wait_for_text(
+                        page, ".facts", r"at the last attempt, (at least \d+ steps? lost|lost steps not known)"
+                    )
+                    page.save_screenshot(tmp_path / "next-job.png")
+                    assert [each["job"] for each in value_of(c, "incidents")["incidents"]] == [1, 1]
                     second.wait_steps(5)
                     assert not value_of(c, "stop", "--wait")["problem"]
                     assert node.wait_exit() == 77
@@ -242,3 +250,96 @@ def test_the_page_never_shows_old_figures_as_live_and_outlasts_its_server_and_it
         with command(c, tmp_path / "third", "dashboard", "--port", "0", f"--checkpoints={files}"):
             page.get(address_in(tmp_path / "third"))
             wait_for_text(page, "main", r"(?s)stopped.*Steps over time.*1:2.*process crash.*incident 1:2.* 20\d\d")
+
+
+def paste_the_url(page: Any, url: str) -> None:
+    page.get(url.partition("#")[0])
+    wait_for_text(page, "dialog[open]", "Token required")
+    page.find_element("name", "token").send_keys(f" {url}\ue007")
+    wait_until("the closed dialog", lambda: not page.find_elements("css selector", "dialog[open]"))
+
+
+def begin_to_drain(page: Any, node: str) -> Any:
+    """Open the dialog for a node, and return its field for the reason."""
+    page.execute_script(f"document.querySelector('[data-node={node}]').click()")  # at once: the page draws itself anew
+    wait_for_text(page, "dialog[open]", f"Drain {node}")
+    return page.find_element("name", "reason")
+
+
+def times_of_incident(page: Any, name: str) -> set[str]:
+    text = page.execute_script("return document.getElementById(arguments[0]).innerText", f"incident-{name}")
+    return set(re.findall(r"\d\d:\d\d:\d\d", text))
+
+
+def test_several_hosts_are_healthy_then_drained_then_hung_and_stopped(tmp_path: Path) -> None:
+    """The page, the status and the metrics have the same state. The stop waits, because steps are not saved."""
+    policy = (
+        f"checkpoint: {{interval_steps: 100000, durable: {{directory: {tmp_path}/files}}}}\n"
+        f"detection: {{hang_timeout_s: 20}}\nobserve: {{prometheus_port: {free_port()}, log_level: debug}}\n"
+    )
+    with browser(tmp_path / "browser") as page, running(tmp_path, "spikes.py", "100000", policy=policy) as run:
+        c = run.cluster
+        nodes = c.form("a", "b", "s")
+
+        def all_show(state: str, headline: str) -> None:
+            wait_for_text(page, "h1", f"{headline}$")
+            wait_until(f"{state} in the metrics of one node", lambda: shown_states(nodes) == [state])
+            assert value_of(c, "status")["state"] == state
+            page.save_screenshot(tmp_path / f"{headline}.png")
+
+        with command(c, tmp_path / "dashboard", "dashboard", "--port", "0"):
+            paste_the_url(page, address_in(tmp_path / "dashboard"))
+            all_show("running", "running")
+            assert colour(page) == "green" and not page.find_elements("class name", "warning")
+            wait_for_text(page, ".facts", r"A failure loses\s+≈ \d+ steps")
+
+            begin_to_drain(page, "a").send_keys("the wrong host")
+            page.find_element("id", "ask-cancel").click()
+            reason = begin_to_drain(page, "b")
+            assert reason.get_attribute("value") == ""
+            reason.send_keys("new memory\ue007")
+            wait_for_text(page, "#node-b", "(?s)drained.*operator: new memory")
+            nodes[2].wait_event("recovery_completed")
+            run.wait_steps(10)
+            all_show("running", "running, 1 warning")
+
+            os.kill(nodes[2].worker_pids(2)[0], signal.SIGSTOP)
+            all_show("stalled", "stalled, 1 warning")
+            assert not value_of(c, "stop")["problem"]
+            assert [node.wait_exit() for node in nodes] == [77] * 3
+            wait_for_text(page, "#incident-3", "(?s)hang: the run was stopped.*rank 1 on s")
+            page.save_screenshot(tmp_path / "stopped.png")
+            on_dashboard = times_of_incident(page, "3")
+            assert len(on_dashboard) == 1 and min(on_dashboard) in page.find_element("class name", "costs").text
+
+        from_files = f"--checkpoints={tmp_path}/files"
+        (incident,) = value_of(c, "incidents", "3", from_files, f"--html={tmp_path}/page.html")["incidents"]
+        assert incident["time"] - incident["failure_time"] >= 20
+        page.get(f"file://{tmp_path}/page.html")
+        assert times_of_incident(page, "3") == on_dashboard and min(on_dashboard) in lmres(c, "status", from_files)
+        (told,) = value_of(c, "incidents", "3", "--events", *(str(node.state_dir) for node in nodes))["incidents"]
+        assert (told["failure_class"], told["cause"]) == ("hang", incident["cause"])
+
+
+def test_the_page_shows_a_lost_replica_and_its_return(tmp_path: Path) -> None:
+    with (
+        browser(tmp_path / "browser") as page,
+        running(tmp_path, "spikes.py", "100000", policy="mode: quorum\n", nnodes="2:2") as run,
+    ):
+        c = run.cluster
+        _, lost = c.form("a", "b")
+        with command(c, tmp_path / "dashboard", "dashboard", "--port", "0"):
+            page.get(address_in(tmp_path / "dashboard"))
+            wait_for_text(page, "h1", "running$")
+            wait_for_text(page, ".facts", r"A failure loses\s+no step\s+the other replicas continue")
+            page.save_screenshot(tmp_path / "quorum.png")
+
+            lost.kill_node()
+            wait_for_text(page, "header", r"(?s)running, \d warnings?.*replica 1: not training")
+            wait_for_text(page, ".facts", r"A failure loses\s+≈ \d+ steps?")
+            page.save_screenshot(tmp_path / "lost-replica.png")
+
+            c.start("c")
+            wait_for_text(page, "#replica-1", r"(?s)training.*\bc$")
+            wait_for_text(page, "h1", "running$")
+            page.save_screenshot(tmp_path / "healed.png")

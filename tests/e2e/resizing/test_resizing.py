@@ -158,7 +158,7 @@ def test_new_jobs_continue_from_files_with_4_ranks_then_3_then_4(tmp_path: Path)
             if before:
                 assert step > 0 and min(states(run).items()) == (step, before[step])
                 (lowered,) = run.cluster.all_events("resume_degraded")
-                assert (lowered["to"], lowered["step"], lowered["steps_lost"]) == ("state", step, 0)
+                assert (lowered["to"], lowered["step"], lowered["steps_lost"]) == ("state", step, None)
                 assert node.log.count("Samples of this epoch") == 1
             before = states(run)
 

@@ -56,6 +56,6 @@ def test_edits_and_new_arguments_do_not_cost_the_state(tmp_path: Path) -> None:
         assert first_step(run, 1) == last + 1
         end(run)
         (lowered,) = run.cluster.all_events("resume_degraded")
-        assert (lowered["from"], lowered["to"], lowered["steps_lost"]) == ("exact", "state", 0)
+        assert (lowered["from"], lowered["to"], lowered["steps_lost"]) == ("exact", "state", None)
         assert mentions(lowered["reason"], "args.lr", "0.002")
         assert f"rate {last + 1} 0.002 0.002" in node.log

@@ -31,7 +31,7 @@ def test_the_lag_is_shown_and_a_drain_loses_no_step(
             return json.loads(capsys.readouterr().out)["lag"]
 
         found = wait_until("the lag is measured", lag)
-        assert found["lag_s"] >= found["safe_after_s"] >= ROUND_S and found["lag_steps"] > 1
+        assert found["safe_after_s"] >= ROUND_S and found["lag_steps"] > 1 and found["lag_s"] > 0
         assert main(["drain", "a", *options]) == 0
         plan = b.wait_event("plan_committed", to_generation=2)
         assert plan["recovery_step"] == max(printed_steps(a))

@@ -195,12 +195,9 @@ def test_status_shows_the_worst_lag_of_the_nodes() -> None:
     for node, after_s, lag_s, steps in (("a", 17.0, 35.0, 8), ("b", 16.0, 36.5, 7)):
         keeping = replace(KEPT, safe_step=1, safe_after_s=after_s, lag_s=lag_s, lag_steps=steps)
         run.renews(node, step=9, keeping=keeping)
-    assert mentions(" ".join(run.text().split()), "lag", "36.5 s", "8 steps", "17.00 s")
-    run.renews("b", step=17, keeping=keeping)  # no newer step is safe
-    assert mentions(" ".join(run.text().split()), "lag", "73.0 s", "16 steps")
-    usual = IntervalChoice(steps=8, step_s=0.5)  # one step of the measured ones has stalled
-    run.renews("b", step=17, keeping=replace(keeping, interval_choice=usual))
-    assert mentions(" ".join(run.text().split()), "lag", "40.5 s", "16 steps")
+    assert mentions(" ".join(run.text().split()), "lag", "8 steps", "17.00 s")
+    run.renews("b", step=17, keeping=replace(keeping, interval_choice=IntervalChoice(steps=8, step_s=0.5)))
+    assert "lag 16 steps (8.0 s) at the recent worst" in " ".join(run.text().split()), "no newer step is safe"
 
 
 def test_status_says_what_fits_into_memory(run: Run) -> None:
@@ -294,7 +291,7 @@ def test_states() -> None:
     run.fail()
     assert run.status().state == "recovering" and "killed by SIGKILL" in run.status().reason
     plan = run.settle()
-    assert run.status().state == "running" and "not finished" in run.status().reason
+    assert run.status().state == "recovering" and "not finished" in run.status().reason
     run.recovered(plan.generation, "a", 2.0)
     assert mentions(run.status().reason, "training", "running") and "not finished" not in run.status().reason
     run.loses("b")

@@ -162,8 +162,8 @@ class Run:
         json.dumps(msgspec.to_builtins(value), allow_nan=False)
         return value
 
-    def text(self) -> str:
-        return render_status(RUN, self.status(), 100)
+    def text(self, *, verbose: bool = True) -> str:
+        return render_status(RUN, self.status(), 100, verbose=verbose)
 
     def roles(self) -> dict[str, str]:
         return {n.node_id: n.role for n in self.status().nodes}

@@ -31,7 +31,7 @@ def test_jobs_are_numbered_and_their_charts_are_joined(tmp_path):
     run = RecordedRun(str(tmp_path), None)
     status = run.view.status
     assert [each.name for each in run.incidents] == [each.name for each in status.history.interruptions]
-    assert [each.name for each in run.incidents] == ["1:2", "1:3", "2"]
+    assert [each.name for each in run.incidents] == ["1:2", "1:3", "1:4", "2"]
     assert status.history.points[0] == (100.0, 0) and status.history.points[-1][0] > 500
     assert [[point.step for point in each] for each in (status.losses.points, status.losses.abandoned)] == [
         [1, 9, 18],

@@ -21,8 +21,8 @@ from tests.unit.observer.kit import KEPT, Replicas, Run
 
 
 class Healthy(Run):
-    def __init__(self, policy="{}", nodes="abc"):
-        super().__init__(*nodes, policy=policy)
+    def __init__(self, policy="{}", nodes="abc", **size):
+        super().__init__(*nodes, policy=policy, **size)
         self.keeps(nodes)
 
     def keeps(self, nodes, **changes):
@@ -67,7 +67,7 @@ MISSING = {
     "no standby: if a node is lost": lambda: Healthy().write(UNFIT),
     "c: not used, because it is unhealthy: ECC errors": lambda: Healthy(nodes="abcd").write(UNFIT),
     "a, b: the training state has only one copy": lambda: Healthy().keeps("ab", copies=1),
-    "only one copy": lambda: Healthy('{"checkpoint": {"replicas": 1}}').keeps("ab", copies=1, copies_wanted=1),
+    "only one copy": lambda: Healthy().keeps("ab", copies=1, copies_wanted=1),
     "2 copies instead of 3": lambda: Healthy('{"checkpoint": {"replicas": 3}}'),
     "b: no step can be restored": lambda: Healthy().keeps("b", safe_step=None),
     "a: the disk is full": lambda: Healthy().keeps("a", problem="the disk is full"),
@@ -76,13 +76,9 @@ MISSING = {
     "Raise the setting to 26 s": lambda: Healthy().keeps("a", write_s=13.0),
     "c: no memory for copies": lambda: Healthy().keeps("c", lacks="copies"),
     "not protected on b: NaN": lambda: Healthy().write(Unprotected(generation=1, node_id="b", reason="NaN")),
-    "training state is not kept": lambda: Healthy('{"checkpoint": {"enabled": false}}'),
-    "detection is off": lambda: Healthy('{"detection": {"enabled": false}}'),
-    "no policy was given": lambda: Healthy(None),
     "the loop has no source": lambda: Healthy().write(
         ResumeWarning(generation=1, node_id="a", warning="the loop has no source")
     ),
-    "have not completed a step": lambda: Healthy().restarts(),
     "did not restore the state (start)": lambda: Healthy().restarts("start"),
     "only 1 of 2 nodes": lambda: Healthy().shrinks(),
     "a: no restarts left": lambda: Healthy().write(READY),
@@ -99,6 +95,33 @@ def test_a_run_that_trains_but_lacks_something_is_not_green(words):
     assert words in json.dumps(status.warnings) and words in text
     first, *_ = head = run.text().partition("\n\n")[0].splitlines()
     assert "warning" in first and words in " ".join(" ".join(head).split())
+
+
+def one_host():
+    return Healthy(nodes="a", active=1, maximum=1).keeps("a", copies=1, copies_wanted=1)
+
+
+PERMANENT = {
+    "there is no standby": lambda: Healthy(nodes="ab", maximum=2),
+    "only one copy": one_host,
+    "one copy in memory": lambda: Healthy('{"checkpoint": {"replicas": 1}}').keeps("ab", copies=1, copies_wanted=1),
+    "training state is not kept": lambda: Healthy('{"checkpoint": {"enabled": false}}'),
+    "detection is off": lambda: Healthy('{"detection": {"enabled": false}}'),
+    "no policy was given": lambda: Healthy(None),
+}
+
+
+@pytest.mark.parametrize("words", PERMANENT)
+def test_what_follows_from_the_settings_is_advice_and_no_warning(words):
+    run = PERMANENT[words]()
+    assert (run.status().health, run.status().warnings) == ("ok", ())
+    assert words in json.dumps(run.status().not_covered) and words in " ".join(run.text().split())
+    assert words not in run.text(verbose=False) and "--verbose" in run.text(verbose=False)
+
+
+def test_a_new_warning_of_a_single_host_stands_alone():
+    run = one_host().keeps("a", copies=1, copies_wanted=1, problem="the disk is full")
+    assert [line for line in run.text(verbose=False).splitlines() if "!" in line] == ["! a: the disk is full"]
 
 
 def test_a_silent_node_or_store_is_not_green():

@@ -24,7 +24,7 @@ CHART = """
      12:00:00                                            12:02:00
 
 INCIDENT  TIME      CLASS          COST
-2         12:01:00  process_crash  20 s, 100 steps lost
+2         12:01:00  process_crash  29.9 s, 100 steps lost
 """
 
 
@@ -49,10 +49,10 @@ class Timed(Run):
         self.form(plan.generation)
         return self
 
-    def reports(self, lost, **phases):
+    def reports(self, lost, step_s=0.1, **phases):
         number = self.observer.read().view.generation
         record = Recovered(generation=number, node_id="a", cause="x", phases=phases, level="exact", steps_lost=lost)
-        return self.write(record)
+        return self.write(replace(record, step_s=step_s))
 
     def points(self):
         return [(t - NOON, step) for t, step in self.status().history.points]
@@ -77,7 +77,7 @@ def test_a_failure_has_its_time_and_its_cost_in_each_view():
     run.reports(100, detect_s=1.0, decide_s=3.0, total_s=20.0).beats(
         120, 800, (10, 1), (60, 500), (79, 401), (119, 790)
     )
-    assert run.costs() == [(60, "20 s, 100 steps lost")]
+    assert run.costs() == [(60, "29.9 s, 100 steps lost")]
     corners = [(60, 500), (64, 500), (64, 400), (80, 400)]
     assert run.points() == [(0, 0), (10, 1), (60, 500), *corners, (119, 790), (120, 800)]
     text = run.text()
@@ -88,8 +88,9 @@ def test_a_failure_has_its_time_and_its_cost_in_each_view():
 
 
 def test_an_attempt_without_a_step_costs_the_time_until_the_next():
-    run = Timed().restarts(61, 500, 400).restarts(71, 400, 400).beats(90, 450).reports(100, detect_s=1.0, total_s=5.0)
-    assert run.costs() == [(60, "10 s, until the next incident"), (70, "5 s, 100 steps lost")]
+    run = Timed().restarts(61, 500, 400).restarts(71, 400, 400).beats(90, 450)
+    run.reports(100, step_s=None, detect_s=1.0, total_s=5.0)
+    assert run.costs() == [(60, "10 s, until the next incident"), (70, "over 5 s, 100 steps lost")]
     assert {step for t, step in run.points() if 61 < t <= 75} == {400}
 
 

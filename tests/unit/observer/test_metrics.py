@@ -1,6 +1,7 @@
 from __future__ import annotations
 
 import re
+from dataclasses import replace
 from typing import Any
 
 import pytest
@@ -90,6 +91,23 @@ def test_only_a_wait_that_a_standby_would_end_is_a_wait_for_a_node(needs_standby
     outcome = CycleOutcome(status="active", waiting_for="x", next_cycle_ms=500, alert=True, needs_standby=needs_standby)
     figures.add_cycle(outcome, CycleInputs(now_ms=0, waiting=True, workers_generation=2, restarts_left=3), 0)
     assert figures.values(0)["lmres_waiting_for_node"] == {(): needs_standby}
+
+
+@pytest.mark.parametrize(
+    ("keeping", "is_unprotected"), [(None, True), (replace(KEEPING, safe_step=None), True), (KEEPING, False)]
+)
+def test_a_node_without_a_snapshot_is_unprotected(keeping: VaultSummary | None, is_unprotected: bool) -> None:
+    figures = MetricsAggregator()
+    lease = Lease(incarnation="", counter=0, step=9, keeping=keeping)
+    outcome = CycleOutcome(status="active", waiting_for="", next_cycle_ms=500, plan=PLAN, slot=0)
+    figures.add_cycle(outcome, CycleInputs(now_ms=0, waiting=False, lease=lease), 0)
+    assert figures.values(0)["lmres_unprotected"] == {(): is_unprotected}
+
+
+def test_workers_that_have_not_restored_their_step_have_no_step_and_no_lag() -> None:
+    figures = MetricsAggregator()
+    look(figures, 1_000, 0)
+    assert "lmres_step" not in figures.values(1_000) and not figures.values(1_000)["lmres_lag_steps"]
 
 
 def test_standbys_spend_no_time_in_training() -> None:

@@ -48,11 +48,29 @@ def test_a_setup_is_no_stall():
     assert clock.stalled_s(100_000) is None
 
 
-def test_a_stall_is_the_first_warning_and_names_the_nodes_unless_all_stand_still():
+def test_a_stall_of_some_nodes_is_the_first_warning_and_of_all_the_state():
     run = Protected().renews("a", step=12, keeping=KEPT).renews("b", step=12, keeping=KEPT, stalled_s=9)
-    assert (run.status().stalled_s, run.status().warnings[0]) == (None, "b: no step has ended for 9 s")
+    status = run.status()
+    assert (status.state, status.stalled_s, status.warnings[0]) == ("running", None, "b: no step has ended for 9 s")
+    assert run.status({"a": LeaseAge(moved=False, age_s=2.0)}).state == "stalled"
     status = run.renews("a", step=12, keeping=KEPT, stalled_s=8).status()
-    assert (status.health, status.stalled_s, status.warnings[0]) == ("warning", 8, "no step has ended for 8 s")
+    assert (status.state, status.health, status.stalled_s) == ("stalled", "warning", 8)
+    assert run.text().count("no step has ended for 8 s") == 1 and "running" not in run.text()
+
+
+@pytest.mark.parametrize(("restored", "steps"), [(0, (None, None)), (0, (0, 0)), (420, (0, 420))])
+def test_a_job_is_starting_until_its_first_step(restored, steps):
+    run = Protected()
+    run.plan(replace(run.first_plan(("a", "b"), ()), recovery_step=restored))
+    status = run.renews("a", step=steps[0]).renews("b", step=steps[1]).status()
+    assert (status.state, status.health, status.risks) == ("starting", "warning", None)
+    assert "running" not in run.text()
+    assert run.renews("a", step=restored + 1).status().state == "running"
+
+
+def test_restarted_workers_are_recovering_until_their_first_step():
+    run = Protected().restarts()
+    assert run.status().state == "recovering" and run.reports("a", "exact").status().state == "running"
 
 
 def under_lmres_run():

@@ -31,8 +31,8 @@ def test_the_line_comes_again_only_if_training_goes_on_with_less(caplog):
     for step, keeping, standbys in [(20, KEEPING, 0), (40, KEEPING, 1), (60, short, 0), (60, short, 0)]:
         line.on_safe_step(step, keeping, standbys=standbys, replicas=1)
     (first,) = caplog.records
-    assert mentions(first.message, "step 20", "2 nodes", "3.0 GiB", "/files every 600 s", "standbys: none")
-    assert "up to about 20 steps more" in first.message
+    assert mentions(first.message, "step 20", "2 nodes", "/files every 600 s", "standbys: none")
+    assert len(first.message) <= 120
     line.on_safe_step(80, short, standbys=0, replicas=1)
     assert [record.levelname for record in caplog.records] == ["INFO", "WARNING"]
     assert mentions(caplog.messages[1], "one copy only", "b: out of reach")

@@ -142,7 +142,7 @@ def test_from_is_the_last_level_if_the_run_goes_further_down():
 
 def test_a_new_job_that_continues_from_files_reports_its_level_but_no_recovery():
     agent = Agent(restores=100).returns("state", 100, "lr was changed")
-    assert agent.degraded == [("exact", "state", 0)] and agent.completed == []
+    assert agent.degraded == [("exact", "state", None)] and agent.completed == []
     assert [(r.generation, r.level) for r in agent.reports.records] == [(1, "state")]
     fresh = Agent().waits_long().say("program_began", step=0, loaded=False).say("first_step", step=1)
     assert fresh.events == [] and fresh.reports.records == ()

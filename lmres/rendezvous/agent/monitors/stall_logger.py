@@ -14,7 +14,6 @@ log = logging.getLogger("lmres")
 
 BACKOFF_FACTOR = 4
 """A stall is logged again each time that its duration has grown by this factor."""
-SHOWN_FRAMES = 4
 
 
 class StallLogger:
@@ -83,12 +82,15 @@ class StallLogger:
         is_importing = any(frame.startswith("<frozen importlib") for frame in frames)
         if not frames or (is_importing and not watched.stall.is_stack_unchanged):
             return False
+        location = program_frame(frames) or frames[-1]
+        if location != frames[-1]:
+            location += f", in {frames[-1].rpartition('/')[2]}"
         rank = watched.worker.identity.rank
         log.info(
             "rank %d has been busy or waiting for %d s before its first step; it is at %s",
             rank,
             watched.quiet.quiet_ms // 1000,
-            ", called from ".join(reversed(frames[-SHOWN_FRAMES:])),
+            location,
             extra=rank_log_extra(self._generation, rank),
         )
         return True

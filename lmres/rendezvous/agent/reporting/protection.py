@@ -23,7 +23,7 @@ from lmres.rendezvous.protocol.planner.spares import healthy_standbys
 from lmres.rendezvous.protocol.protection_monitor import ProtectionChange, ProtectionMonitor
 from lmres.rendezvous.protocol.records import Epoch, Ready, ResumeWarning, Unprotected, VaultSummary
 from lmres.system.advice import option_names
-from lmres.system.formatting import format_bytes, format_ranks, pluralize
+from lmres.system.formatting import format_ranks, pluralize
 
 log = logging.getLogger("lmres")
 
@@ -53,18 +53,17 @@ _AFTER_FAILURE = {
     "any": "after a failure the run resumes, but not exactly (level state): {}",
     "exact": "after a failure the run stops, because recovery.accept is exact and an exact resume is not possible: {}",
     "equivalent": (
-        "snapshots are incomplete, so after a failure the program continues from its own checkpoint, or else the run"
-        " ends with its state in files. To continue from such a snapshot, set recovery.accept: any. The cause: {}"
+        "snapshots are incomplete, so a failure restarts from the program's own checkpoint or ends the run"
+        " (recovery.accept: any would use them): {}"
     ),
 }
 """What a failure would lead to if a snapshot lacks state, by ``recovery.accept``."""
 _AFTER_REPLICA_FAILURE = (
-    "snapshots are incomplete, so a replica that fails stays out of the training, and if all fail the run ends with its"
-    " state in files. To continue from such a snapshot, set recovery.accept: any. The cause: {}"
+    "snapshots are incomplete, so a replica that fails stays out of the training (recovery.accept: any would use them):"
+    " {}"
 )
 _NO_RESTARTS_REASON = (
-    "a crash of a worker would end the run, because this node has no restarts left and there is no standby. Snapshots"
-    " are still taken. Start the next job with a higher --max-restarts"
+    "a crash of a worker would end the run: this node has no restarts left (--max-restarts), and there is no standby"
 )
 
 
@@ -354,10 +353,8 @@ class ProtectionSummaryLogger:
         caveat = self._redundancy_caveat(summary, replicas)
         nodes = "this node" if summary.copies < 2 else f"{summary.copies} nodes"
         parts = [
-            f"the run is protected{caveat}: model, optimizer and loop state of step {step} are in memory on {nodes}"
-            f" ({format_bytes(summary.memory_bytes)} in use here)",
+            f"the run is protected{caveat}: step {step} is in memory on {nodes}",
             self._describe_checkpoints(),
-            self._describe_failure_cost(summary, replicas),
         ]
         if standbys is not None:
             parts.append(f"standbys: {standbys or 'none'}")
@@ -395,19 +392,6 @@ class ProtectionSummaryLogger:
         if not intervals:
             return f"files go to {durable.directory} when the job ends"
         return f"files go to {durable.directory} every {' or '.join(intervals)}"
-
-    def _describe_failure_cost(self, summary: VaultSummary, replicas: int) -> str:
-        if replicas > 1:
-            return f"if one of the {replicas} replicas fails, the others lose no step"
-        interval = self._policy.checkpoint.interval_steps
-        max_interval_s = self._policy.checkpoint.max_interval_s
-        if max_interval_s is not None:
-            lost_work = f"{max_interval_s + (summary.safe_after_s or 0):.3g} s"
-        elif isinstance(interval, int):
-            lost_work = pluralize(max(interval, summary.lag_steps or 0), "step")
-        else:
-            return "a failure costs a restart and the steps since the last snapshot (lmres status shows the interval)"
-        return f"a failure costs a restart, one step and up to about {lost_work} more"
 
 
 class ResumeWarningReporter:

@@ -52,6 +52,8 @@ class RecoveryReporter:
         """In quorum mode, the report that all local workers have completed their first step."""
         self.participation: Participation | None = None
         """In quorum mode, the statistics from the latest reconciliation, which are published in the lease."""
+        self.step_s: float | None = None
+        """The usual duration of a step, as any workers of this node have last measured it."""
         self._fault_times_ms: dict[tuple[int | None, int, str, str], int] = {}
         self._attempt: ResumeLevelTracker | None = None
         self._timestamps: RecoveryTimestamps | None = None
@@ -283,11 +285,9 @@ class RecoveryReporter:
         remedy = ""
         if plan.fallback.failures and resume.level not in RESTORED_LEVELS:
             remedy = f". {LOST_STEPS_ADVICE}"
-        if resume.steps_lost is None:
-            steps = "its steps"
-        else:
-            steps = pluralize(resume.steps_lost, "step")
-        log.warning("the program continues from %s and repeats %s: %s%s", source, steps, resume.reason, remedy)
+        if resume.steps_lost is not None:
+            source += f" and repeats {pluralize(resume.steps_lost, 'step')}"
+        log.warning("the program continues from %s: %s%s", source.removesuffix(","), resume.reason, remedy)
 
     def _complete(self, attempt: ResumeLevelTracker, timestamps: RecoveryTimestamps) -> None:
         """Publish a finished attempt. Log it if it has resumed, and emit an event unless it is the job's start."""
@@ -310,6 +310,7 @@ class RecoveryReporter:
                 phases=phases,
                 healed_from=heal_fields.get("healed_from"),
                 start_parts=start_parts,
+                step_s=self.step_s,
             )
             self.records = (*self.records, _with_level(record, resume))
             self._context.wake()
@@ -327,6 +328,7 @@ class RecoveryReporter:
             level=resume.level,
             reason=_public_reason(attempt.plan, resume),
             steps_lost=resume.steps_lost,
+            step_s=self.step_s,
             verified=resume.verified,
             start_parts=start_parts,
             **heal_fields,

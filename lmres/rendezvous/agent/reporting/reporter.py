@@ -41,17 +41,16 @@ log = logging.getLogger("lmres")
 LONG_WAIT_MS = 30_000
 """Delay before a joining agent logs what it is waiting for. A new reason is logged once the total wait has doubled."""
 LINK_FAILED_WARNING = (
-    "state cannot use a network that this host shares with another: %s. It travels over the fastest link that works;"
-    " check that network and its firewall, or choose one with checkpoint.copy_network"
+    "state cannot use a network of this host, and takes another (check its firewall, or set checkpoint.copy_network):"
+    " %s"
 )
 CHECKPOINT_MISSED_WARNING = (
     "skipped the checkpoint of step %d that checkpoint.durable.keep_every asks for: not all ranks could take a snapshot"
     " of that step"
 )
 SNAPSHOT_OVERDUE_WARNING = (
-    "a failure would lose more steps than intended: rank %d ran %d steps (%.1f s) without a snapshot, because no"
-    " snapshot memory was free. Replication to other nodes is too slow, or the state is too large for the memory limit."
-    " Training continues; 'lmres status' shows the lag, and this warning is not repeated"
+    "a failure would lose more steps than intended: rank %d ran %d steps (%.1f s) without a snapshot, because copies to"
+    " other nodes are slow or memory is short"
 )
 RESERVE_MESSAGE = (
     "this node is now excluded from training until it is needed and there is no standby, or until 'lmres readmit %s':"
@@ -64,9 +63,8 @@ _ESTIMATE_METHODS = {
 }
 _FAILED_CHECK_PREFIXES = ("the replay failed", "its state cannot be digested")
 _NO_STANDBY_FOR_EVALUATION = (
-    "this collective needs all replicas, and the run has no standby. If a node is lost, it waits for a new one, and"
-    " after join_timeout the run saves its state and ends. To go on without the replica's part instead, set"
-    " quorum.on_missing: estimate"
+    "this collective needs all replicas and the run has no standby, so a lost node blocks it (see"
+    " quorum.on_missing: estimate)"
 )
 _NO_RANK = -1
 _LOG_LEVELS = {"debug": logging.DEBUG, "info": logging.INFO, "warning": logging.WARNING}
@@ -120,6 +118,8 @@ class AgentReporter:
         if summary is not None:
             self._log_vault_warnings(summary)
             self._log_link(summary)
+            if summary.interval_choice is not None and summary.interval_choice.step_s:
+                self.recoveries.step_s = summary.interval_choice.step_s
         if self._context.is_quorum_mode:
             self._update_replica_fields(outcome)
         for pending in outcome.events:

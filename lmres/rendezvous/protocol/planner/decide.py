@@ -28,13 +28,15 @@ In ``mode: quorum``, ``replicas.py`` applies these rules to each replica group.
 """
 
 from dataclasses import replace
+from typing import Literal
 
 from lmres.policy.schema import Recovery
 from lmres.rendezvous.protocol.plan import Plan
-from lmres.rendezvous.protocol.planner import blame, preemption, saves, signals, trials, update_wait
+from lmres.rendezvous.protocol.planner import blame, hang_reports, preemption, saves, signals, trials, update_wait
 from lmres.rendezvous.protocol.planner.decisions import ClockObservations, Commit, Decision, Wait
 from lmres.rendezvous.protocol.planner.final_files import plan_final_checkpoint, success_record
-from lmres.rendezvous.protocol.planner.recovery import recover
+from lmres.rendezvous.protocol.planner.planning import with_plan_id
+from lmres.rendezvous.protocol.planner.recovery import diagnose_hang, recover
 from lmres.rendezvous.protocol.planner.resume import Checkpointing
 from lmres.rendezvous.protocol.planner.rules import RecoveryRules
 from lmres.rendezvous.protocol.planner.shutdown import may_pause, plan_shutdown, wait_to_leave
@@ -114,7 +116,7 @@ def _decide_generation(rules: RecoveryRules, newest: Plan) -> Decision:
         pause = is_training and may_pause(rules, newest, shutdown)
         if wait := wait_to_leave(rules, newest, shutdown, pause=pause):
             return wait
-        return plan_shutdown(rules, newest, shutdown, pause=pause, trial=view.open_trial())
+        return _with_hang(rules, newest, plan_shutdown(rules, newest, shutdown, pause=pause, trial=view.open_trial()))
 
     if all(n.node_id in done and done[n.node_id].incarnation == n.incarnation for n in newest.active):
         reason = f"{pluralize(len(newest.active), 'node')} ended with exit code 0"
@@ -126,3 +128,23 @@ def _decide_generation(rules: RecoveryRules, newest: Plan) -> Decision:
     if wait := signals.deliver(rules, newest):
         return wait
     return saves.with_requested_save(rules, newest, recover(rules, newest, frozenset(done)))
+
+
+def _with_hang(rules: RecoveryRules, newest: Plan, decision: Decision) -> Decision:
+    """Name a hang in the plan of ``lmres stop``. A termination signal leaves no time to inspect the workers."""
+    view = rules.view
+    stop = view.stop_request()
+    is_requested = stop is not None and not stop.store_host and not preemption.preempted_nodes(view, newest)
+    has_alarm = rules.is_monitored and hang_reports.first_alarm_revision(view, newest) is not None
+    if not (isinstance(decision, Commit) and is_requested and has_alarm):
+        return decision
+
+    faults = diagnose_hang(rules, newest, is_ambiguous=False)
+    if isinstance(faults, Wait):
+        return replace(faults, pause=decision.pause, freeze=True)
+    if not faults:
+        return decision
+    cause = faults[0].cause
+    verdict: Literal["attributed", "inconclusive"] = "attributed" if faults[0].attributed else "inconclusive"
+    plan = replace(decision.plan, cause=cause, failure_class=cause.failure_class, verdict=verdict)
+    return replace(decision, plan=with_plan_id(plan))

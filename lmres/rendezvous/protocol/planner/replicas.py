@@ -281,9 +281,7 @@ def _decide_finish(run: RunRules, newest: Plan) -> Decisions | None:
     missed_end = sorted((*late, *absent))
     if has_result and is_fixed and missed_end:
         names = format_names(missed_end)
-        reason += (
-            f"; replica {names} missed the end of the program, so any final work specific to its ranks was not done"
-        )
+        reason += f"; replica {names} missed the end, and did not do its final work"
         if 0 in missed_end:
             return fail_run(run, f"{reason}. That includes rank 0, so the job must be restarted")
     restored_step = max(newest_plan(views[n]).recovery_step for n in ended)  # no step may have been left to run
