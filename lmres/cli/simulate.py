@@ -98,7 +98,7 @@ def configure(parser: argparse.ArgumentParser) -> None:
         "--link-gbps",
         default=LINK_GBPS,
         type=number_in_range(float, 0.001, 1e6, "Gb/s"),
-        help="rate of the link over which state travels, as 'lmres status' shows it, in Gb/s (default: 100)",
+        help="rate of the link over which state travels, as 'lmres status -v' shows it, in Gb/s (default: 100)",
     )
     parser.add_argument(
         "--restart-s",

@@ -67,7 +67,14 @@ _LABEL_WIDTH = 12
 
 
 def render_status(run: RunAddress, status: RunStatus, width: int, *, verbose: bool = True) -> str:
-    """Format the status as text. The first paragraph says whether the run is healthy, and what a failure would lose."""
+    """Format the status as text. The first paragraph says whether the run is healthy, and what a failure would lose.
+
+    Args:
+        run: The address of the run.
+        status: Its status.
+        width: The output width in columns.
+        verbose: Whether to include all nodes and the details.
+    """
     lines = _head_lines(run, status, width)
     lines += _detail_lines(status, width) if verbose else _brief_lines(status, width)
 

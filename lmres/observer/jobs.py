@@ -52,7 +52,13 @@ class JobRecord:
             f" it was {status.state.replace('_', ' ')} ({status.reason})"
         )
         return replace(
-            status, state="unknown", reason=reason, advice="", health="warning", restorable_step=status.durable_step
+            status,
+            state="unknown",
+            reason=reason,
+            advice="",
+            risks=None,
+            health="warning",
+            restorable_step=status.durable_step,
         )
 
 

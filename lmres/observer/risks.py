@@ -73,10 +73,9 @@ def assess_risks(protection: Protection, step: int | None, step_s: float | None)
         steps = max(0, step - kept_step)
         return Risk(steps=steps, work_s=round(steps * step_s, 3) if step_s else None, outcome=outcome)
 
-    if not protection.has_snapshots:
-        failure = lost_job = Risk(outcome="snapshots are off")
-    elif protection.is_refused:
-        failure = lost_job = Risk(outcome="the snapshots are incomplete")
+    if protection.is_refused or not protection.has_snapshots:
+        lost_job = Risk(outcome="the snapshots are incomplete" if protection.has_snapshots else "snapshots are off")
+        failure = lost_job
     else:
         if protection.files_step:
             lost_job = back_to(protection.files_step, f"step {protection.files_step} is in files")

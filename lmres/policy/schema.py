@@ -212,7 +212,7 @@ class Checkpoint(Section):
     )
     overhead_budget: Fraction = setting(
         0.01,
-        "Target fraction of the training time for snapshots and replay. lmres status shows the total, which includes"
+        "Target fraction of the training time for snapshots and replay. lmres status -v shows the total, which includes"
         " monitoring.",
     )
     replicas: Annotated[int, Meta(ge=1, le=64)] = setting(

@@ -274,7 +274,7 @@ def times_of_incident(page: Any, name: str) -> set[str]:
 def test_several_hosts_are_healthy_then_drained_then_hung_and_stopped(tmp_path: Path) -> None:
     """The page, the status and the metrics have the same state. The stop waits, because steps are not saved."""
     policy = (
-        f"checkpoint: {{interval_steps: 100000, durable: {{directory: {tmp_path}/files}}}}\n"
+        f"checkpoint: {{interval_steps: 80, durable: {{directory: {tmp_path}/files}}}}\n"
         f"detection: {{hang_timeout_s: 20}}\nobserve: {{prometheus_port: {free_port()}, log_level: debug}}\n"
     )
     with browser(tmp_path / "browser") as page, running(tmp_path, "spikes.py", "100000", policy=policy) as run:
@@ -300,9 +300,9 @@ def test_several_hosts_are_healthy_then_drained_then_hung_and_stopped(tmp_path: 
             reason.send_keys("new memory\ue007")
             wait_for_text(page, "#node-b", "(?s)drained.*operator: new memory")
             nodes[2].wait_event("recovery_completed")
-            run.wait_steps(10)
             all_show("running", "running, 1 warning")
 
+            wait_until("steps after a snapshot", lambda: 5 <= run.steps() % 80 <= 40)
             os.kill(nodes[2].worker_pids(2)[0], signal.SIGSTOP)
             all_show("stalled", "stalled, 1 warning")
             assert not value_of(c, "stop")["problem"]

@@ -59,3 +59,19 @@ def test_edits_and_new_arguments_do_not_cost_the_state(tmp_path: Path) -> None:
         assert (lowered["from"], lowered["to"], lowered["steps_lost"]) == ("exact", "state", None)
         assert mentions(lowered["reason"], "args.lr", "0.002")
         assert f"rate {last + 1} 0.002 0.002" in node.log
+
+
+def test_another_output_folder_that_holds_files_is_no_other_data(tmp_path: Path) -> None:
+    """A job script has created each folder. Only rank 0 writes there, so rank 1 relies on its journal."""
+    policy = f"checkpoint.durable.directory: {tmp_path / 'files'}\n"
+    for name in ("morning", "evening"):
+        out = tmp_path / f"results-{name}"
+        out.mkdir()
+        (out / "job.sh").write_text("train")
+        settings = {"nnodes": "1:1", "nproc": 2, "policy": policy, "run_id": "again", "env": {"STATES": str(out)}}
+        with running(tmp_path / name, "spikes.py", "100000", **settings) as run:
+            (node,) = run.cluster.form("a")
+            run.wait_step(first_step(run, 1) + 5)
+            end(run)
+    assert mentions(node.log, "this job has resumed", "level exact") and "different data" not in node.log, node.log
+    assert node.events("resume_degraded") == []

@@ -38,6 +38,7 @@ def test_jobs_are_numbered_and_their_charts_are_joined(tmp_path):
         [10],
     ]
     assert (run.view.state, run.view.health) == ("unknown", "warning") and "no end" in status.reason
+    assert job_record().recorded_status.risks is None and job_record().status.risks is not None
 
 
 def test_another_writer_keeps_the_incidents_that_the_store_has_deleted(tmp_path):

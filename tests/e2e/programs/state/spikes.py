@@ -16,6 +16,7 @@ dist.init_process_group("gloo")
 torch.manual_seed(7)
 model = DistributedDataParallel(net())
 optimizer = torch.optim.SGD(model.parameters(), lr=0.05, momentum=0.9)
+states = os.environ.get("STATES")
 at, _, factor = os.environ.get("SPIKE", "").partition(":")
 for step in range(1, int(sys.argv[1]) + 1):
     drawn = torch.Generator().manual_seed(1000 * step + dist.get_rank())
@@ -24,8 +25,8 @@ for step in range(1, int(sys.argv[1]) + 1):
     (loss * (float(factor) if (str(step), "1") == (at, os.environ["LMRES_GENERATION"]) else 1.0)).backward()
     optimizer.step()
     optimizer.zero_grad()
-    if "STATES" in os.environ and dist.get_rank() == 0:
-        torch.save(model.module.state_dict(), os.path.join(os.environ["STATES"], f"{step}.pt"))
+    if states and dist.get_rank() == 0:
+        torch.save(model.module.state_dict(), os.path.join(states, f"{step}.pt"))
     pace(step)
     time.sleep(float(os.environ.get("SLOW_AGAIN_S", "0")) * (os.environ["LMRES_GENERATION"] == "2"))
 finish(model, optimizer)
