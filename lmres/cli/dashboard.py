@@ -10,7 +10,7 @@ from lmres.cli.requests import resolve_reason
 from lmres.cli.run_selection import add_history_option, add_run_options, resolve_run_id, select_run
 from lmres.dashboard.server import Dashboard
 from lmres.errors import ConfigError
-from lmres.observer.client import Observer
+from lmres.observer.client import Observer, RunAddress
 from lmres.observer.live_run import LiveRun, RecordedRun
 from lmres.observer.requests import HoldKind, HoldResult, hold_node
 
@@ -36,12 +36,19 @@ def execute(arguments: argparse.Namespace, output: CommandOutput) -> int:
         with Observer(shown.run) as observer:
             return hold_node(observer, node_id, kind, resolve_reason(reason or None, "dashboard"))
 
+    def locate(run: RunAddress) -> RunAddress:
+        """Select the same run again, because ``lmres run`` may choose another port for each job."""
+        try:
+            return select_run(argparse.Namespace(**vars(arguments) | {"rdzv_id": run.run_id}))
+        except ConfigError:  # The next job has not started yet.
+            return run
+
     with contextlib.ExitStack() as stack:
         shown: LiveRun | RecordedRun
         if arguments.checkpoints is not None:
             shown = RecordedRun(arguments.checkpoints, resolve_run_id(arguments, os.environ))
         else:
-            shown = stack.enter_context(LiveRun(select_run(arguments), with_earlier_jobs=True))
+            shown = stack.enter_context(LiveRun(select_run(arguments), with_earlier_jobs=True, locate=locate))
         dashboard = stack.enter_context(Dashboard(arguments.host, arguments.port, shown, drain_or_readmit))
         access = "Viewing the page and draining or readmitting nodes require the URL's token."
         text = f"{dashboard.url}\n{access}\nPress Ctrl-C to stop the dashboard."

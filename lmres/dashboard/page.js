@@ -565,9 +565,9 @@ function runHeader(view, fetchError) {
 }
 
 function riskTile(title, {steps, work_s: work, outcome}) {
-  const estimate = steps > 0 ? `≈ ${pluralize(steps, "step")}` : "no step";
-  const duration = work > 0 ? `${work < 60 ? `${work.toFixed(1)} s` : formatDuration(work)}; ` : "";
-  return [title, isSet(steps) ? estimate : "unknown", h("small", null, `${duration}${outcome}`)];
+  if (!steps) return [title, isSet(steps) ? "no step" : "unknown", h("small", null, outcome)];
+  const duration = work > 0 ? `, ${work < 60 ? `${work.toFixed(1)} s` : formatDuration(work)}` : "";
+  return [title, `≈ ${formatNumber(steps)}`, h("small", null, `step${steps > 1 ? "s" : ""}${duration}; ${outcome}`)];
 }
 
 function runSummary(view, isLive) {

@@ -8,6 +8,7 @@ run. Timestamps are Unix seconds. They are computed on the run's reference clock
 import statistics
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
+from itertools import pairwise
 from typing import Literal
 
 from lmres.observer.clocks import RunClocks, clock_offset_s
@@ -23,6 +24,8 @@ from lmres.system.formatting import format_duration, pluralize
 MAX_NUMBER = 10**11
 """Upper bound for timestamps and steps. Larger values indicate a corrupted record."""
 MAX_LOSS = 1e100
+RECENT_SPANS = 9
+MIN_SPANS = 3
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -288,6 +291,20 @@ def _restart_points(view: StoreView, incident: Incident, interruption: ChartedIn
         before_restart = []
     end_time = max(plan.time, interruption.time + interruption.total_s)
     return [*before_restart, (plan.time, resume_step), (end_time, resume_step)]
+
+
+def recent_step_s(history: StepHistory) -> float | None:
+    """Estimate the duration of a step from the newest samples, or return None if there are too few.
+
+    The slowest span between two samples is left out, because it may include a setup or an evaluation.
+    """
+    samples = history.points[:-1]  # The last point is the present, at which no step has ended.
+    spans = [(end_s - start_s, last - first) for (start_s, first), (end_s, last) in pairwise(samples)]
+    recent = [(span_s, steps) for span_s, steps in spans if span_s > 0 and steps > 0][-RECENT_SPANS:]
+    if len(recent) < MIN_SPANS:
+        return None
+    recent.remove(max(recent, key=lambda span: span[0] / span[1]))
+    return sum(span_s for span_s, _ in recent) / sum(steps for _, steps in recent)
 
 
 def format_lost_steps(steps: int) -> str:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 
 from lmres.observer.archive import RunHistory, history_of_live_run, read_history
@@ -28,7 +28,7 @@ FILES_INTERVAL_S = 5.0
 
 
 class LiveRun:
-    """A context manager that polls a run in the background, and follows it into later jobs at the same endpoint.
+    """A context manager that polls a run in the background, and follows it into later jobs.
 
     Entering the context raises ``NoSuchRun`` if the run cannot be read. The attributes are replaced but never mutated,
     so any thread may read them.
@@ -36,6 +36,7 @@ class LiveRun:
     Args:
         run: The run to watch.
         with_earlier_jobs: Whether the charts and the incidents include the jobs in the run's history.
+        locate: Returns the run's present address while its store is gone. By default, the address stays the same.
 
     Attributes:
         view: The most recent view of the run.
@@ -44,8 +45,15 @@ class LiveRun:
 
     view: LiveView
 
-    def __init__(self, run: RunAddress, *, with_earlier_jobs: bool = False) -> None:
+    def __init__(
+        self,
+        run: RunAddress,
+        *,
+        with_earlier_jobs: bool = False,
+        locate: Callable[[RunAddress], RunAddress] = lambda run: run,
+    ) -> None:
         self.run = run
+        self._locate = locate
         self._with_earlier_jobs = with_earlier_jobs
         self._config: RunConfig | None = None
         self._history = RunHistory()
@@ -93,6 +101,7 @@ class LiveRun:
         is_gone = not isinstance(error, NoAnswer) or isinstance(error, NothingListens)
         if is_gone:
             self._observer.close()  # A connection is bound to its store, and the next job has another one.
+            self.run = self._locate(self.run)
             self._observer = Observer(self.run)
             if not self.view.ended:
                 self._show_recorded_end()

@@ -16,7 +16,7 @@ from lmres.link.messages import Participation
 from lmres.observer import run
 from lmres.observer.clocks import RunClocks, compare_clocks
 from lmres.observer.code import CodeStatus, PinnedFiles, code_status
-from lmres.observer.history import LossHistory, StepHistory, loss_history, step_history
+from lmres.observer.history import LossHistory, StepHistory, loss_history, recent_step_s, step_history
 from lmres.observer.last_resume import LastResume, last_resume, worst_resume
 from lmres.observer.progress import (
     current_step,
@@ -345,6 +345,8 @@ def build_status(
     measured = {node.node_id: node.clock_ahead_s for node in nodes if node.clock_ahead_s is not None}
     clocks = compare_clocks(view, measured)
     history = step_history(snapshot, step, clocks)
+    measured_s = max((vault.interval_choice.step_s for vault in vaults if vault.interval_choice), default=0.0)
+    step_s = measured_s or recent_step_s(history)
 
     status = RunStatus(
         state=state.name,
@@ -372,7 +374,7 @@ def build_status(
         ),
         unreadable=run.unreadable_records(snapshot),
         way_back=resume,
-        lag=_snapshot_lag(nodes),
+        lag=_snapshot_lag(nodes, step_s),
         mode=mode,
         replicas=_replica_statuses(view, replica_states, nodes, participation),
         epoch=epoch.number if epoch is not None else None,
@@ -395,7 +397,7 @@ def build_status(
         clocks=clocks,
         clock_note=clocks.observer_note(),
     )
-    return _with_health(replace(status, risks=_risks(status, view, policy)), view, policy)
+    return _with_health(replace(status, risks=_risks(status, view, policy, step_s)), view, policy)
 
 
 def _display_order(node: NodeStatus) -> tuple[bool, str, int, str]:
@@ -426,16 +428,15 @@ def _durable_step(view: StoreView, nodes: Sequence[NodeStatus]) -> int | None:
     return final_step or max(filter(None, reported_steps), default=None)
 
 
-def _step_s(vaults: Sequence[VaultSummary]) -> float | None:
-    """Return the usual duration of a step, or None until it is measured."""
-    measured_s = [vault.interval_choice.step_s for vault in vaults if vault.interval_choice]
-    if not any(measured_s):
-        measured_s = [vault.lag_s / vault.lag_steps for vault in vaults if vault.lag_s and vault.lag_steps]
-    return max(measured_s, default=0.0) or None
+def _risks(status: RunStatus, view: StoreView, policy: Policy | None, step_s: float | None) -> Risks | None:
+    """Return what a failure would lose now, or None unless the current workers have completed a step.
 
-
-def _risks(status: RunStatus, view: StoreView, policy: Policy | None) -> Risks | None:
-    """Return what a failure would lose now, or None unless the current workers have completed a step."""
+    Args:
+        status: The status so far.
+        view: The run's records.
+        policy: The run's policy, if it has one.
+        step_s: The usual duration of a step, if it is known.
+    """
     if status.state not in TRAINING_STATES:
         return None
     vaults = [node.state for node in status.nodes if node.role == "active" and node.state is not None]
@@ -449,7 +450,7 @@ def _risks(status: RunStatus, view: StoreView, policy: Policy | None) -> Risks |
         copies=min((vault.copies for vault in vaults), default=0),
         replicas=sum(replica.state == "training" for replica in status.replicas),
     )
-    return assess_risks(protection, status.step, _step_s(vaults))
+    return assess_risks(protection, status.step, step_s)
 
 
 def _overhead_budget(policy: Policy | None) -> float | None:
@@ -655,7 +656,7 @@ def _group_by_problem(problems: Sequence[tuple[str, str]]) -> list[str]:
     return lines
 
 
-def _snapshot_lag(nodes: Sequence[NodeStatus]) -> MeasuredLag | None:
+def _snapshot_lag(nodes: Sequence[NodeStatus], step_s: float | None) -> MeasuredLag | None:
     """Return the worst lag of the safe snapshots behind training, or None if no active node has measured it.
 
     A vault's measurement ends at its last safe step, so the steps since then count too. The seconds are those of the
@@ -674,7 +675,6 @@ def _snapshot_lag(nodes: Sequence[NodeStatus]) -> MeasuredLag | None:
     measured_steps = max(vault.lag_steps or 0 for vault in vaults)
     measured_s = max(vault.lag_s or 0.0 for vault in vaults)
     lag_steps = max(measured_steps, *current_lags)
-    step_s = _step_s(vaults)
     return MeasuredLag(
         safe_after_s=max(vault.safe_after_s or 0.0 for vault in vaults),
         lag_s=measured_s if step_s is None else round(lag_steps * step_s, 3),

@@ -17,6 +17,7 @@ from tests.e2e.kit.browser import browser
 from tests.e2e.kit.cluster import Cluster, cluster, free_port, wait_until
 from tests.e2e.kit.commands import lmres, value_of
 from tests.e2e.kit.metrics import shown_states
+from tests.e2e.kit.prefixed import Shell
 from tests.e2e.kit.running import running
 
 MAX_TABS = 60
@@ -291,7 +292,7 @@ def test_several_hosts_are_healthy_then_drained_then_hung_and_stopped(tmp_path: 
             paste_the_url(page, address_in(tmp_path / "dashboard"))
             all_show("running", "running")
             assert colour(page) == "green" and not page.find_elements("class name", "warning")
-            wait_for_text(page, ".facts", r"A failure loses\s+≈ \d+ steps")
+            wait_for_text(page, ".facts", r"A failure loses\s+≈ \d+\s+step")
 
             begin_to_drain(page, "a").send_keys("the wrong host")
             page.find_element("id", "ask-cancel").click()
@@ -336,10 +337,33 @@ def test_the_page_shows_a_lost_replica_and_its_return(tmp_path: Path) -> None:
 
             lost.kill_node()
             wait_for_text(page, "header", r"(?s)running, \d warnings?.*replica 1: not training")
-            wait_for_text(page, ".facts", r"A failure loses\s+≈ \d+ steps?")
+            wait_for_text(page, ".facts", r"A failure loses\s+≈ \d+\s+step")
             page.save_screenshot(tmp_path / "lost-replica.png")
 
             c.start("c")
             wait_for_text(page, "#replica-1", r"(?s)training.*\bc$")
             wait_for_text(page, "h1", "running$")
             page.save_screenshot(tmp_path / "healed.png")
+
+
+def test_the_page_follows_lmres_run_into_its_next_job_on_another_port(tmp_path: Path) -> None:
+    line = "lmres run --checkpoints ck -- torchrun --standalone $P/spikes.py 100000"
+    with browser(tmp_path / "browser") as page, Shell(tmp_path / "run", STEP_S="0.05") as shell:
+        job = shell.start(line)
+        shell.wait_protected()
+        shell.start("lmres dashboard --port 0")
+        shell.wait_for("Ctrl-C")
+        page.get(re.findall(r"http://\S+#token=\S+", shell.log)[0])
+        wait_for_text(page, "h1", "running$")
+        first_endpoint = shell.ask("status")["endpoint"]
+        assert shell.run("lmres stop") == [0] and job.wait(120) == 77
+        wait_for_text(page, "h1", "stopped$")
+
+        job = shell.start(line)
+        wait_until("the next job's first step", lambda: "this job has resumed" in shell.log, 180)
+        wait_for_text(page, "h1", "running$")
+        status = shell.ask("status")
+        assert first_endpoint != status["endpoint"] == page.find_element("tag name", "footer").text
+        wait_for_text(page, ".facts", "at the last attempt, 0 steps lost")
+        assert status["way_back"]["steps_lost"] == 0
+        assert shell.run("lmres stop") == [0] and job.wait(120) == 77

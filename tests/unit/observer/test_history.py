@@ -94,6 +94,12 @@ def test_an_attempt_without_a_step_costs_the_time_until_the_next():
     assert {step for t, step in run.points() if 61 < t <= 75} == {400}
 
 
+def test_the_duration_of_a_step_is_taken_from_the_samples_without_the_setup():
+    run = Timed().beats(31, 5, (30, 1))
+    assert run.status().risks.lost_job.work_s is None
+    assert run.beats(99, 41, (30, 1), (35, 11), (40, 21), (50, 41)).status().risks.lost_job.work_s == 20.5
+
+
 def test_the_wait_for_a_standby_counts_from_the_last_step():
     run = Timed().beats(61, 500, nodes="b").beats(660, 500, (10, 1), (60, 500), nodes="a")
     run.loses("b")
