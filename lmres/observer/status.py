@@ -345,8 +345,7 @@ def build_status(
     measured = {node.node_id: node.clock_ahead_s for node in nodes if node.clock_ahead_s is not None}
     clocks = compare_clocks(view, measured)
     history = step_history(snapshot, step, clocks)
-    measured_s = max((vault.interval_choice.step_s for vault in vaults if vault.interval_choice), default=0.0)
-    step_s = measured_s or recent_step_s(history)
+    step_s = _step_s(vaults, history)
 
     status = RunStatus(
         state=state.name,
@@ -426,6 +425,12 @@ def _durable_step(view: StoreView, nodes: Sequence[NodeStatus]) -> int | None:
     reported_steps = (node.state.durable_step for node in nodes if node.state is not None)
     final_step = final_checkpoint_step(view) if view.is_over else None
     return final_step or max(filter(None, reported_steps), default=None)
+
+
+def _step_s(vaults: Sequence[VaultSummary], history: StepHistory) -> float | None:
+    """Return the usual duration of a step: as the workers have timed it, or until then from the chart's samples."""
+    timed_s = max((vault.interval_choice.step_s for vault in vaults if vault.interval_choice), default=0.0)
+    return timed_s or recent_step_s(history)
 
 
 def _risks(status: RunStatus, view: StoreView, policy: Policy | None, step_s: float | None) -> Risks | None:
