@@ -53,8 +53,8 @@ _AFTER_FAILURE = {
     "any": "after a failure the run resumes, but not exactly (level state): {}",
     "exact": "after a failure the run stops, because recovery.accept is exact and an exact resume is not possible: {}",
     "equivalent": (
-        "snapshots are incomplete, so a failure restarts from the program's own checkpoint or ends the run"
-        " (recovery.accept: any would use them): {}"
+        "snapshots are incomplete, so a failure restarts from the program's own checkpoint or ends the run with its"
+        " state in files (recovery.accept: any would use them): {}"
     ),
 }
 """What a failure would lead to if a snapshot lacks state, by ``recovery.accept``."""
