@@ -17,6 +17,8 @@ from lmres.system.log_output import write_log_line
 
 WriteMode = Literal["replace", "append", "update"]
 _NO_OUTPUT = re.compile(r"^/(proc|sys)/|^/dev/(?!shm/.*/)|/(__pycache__|\.triton)/|/torchinductor_")
+_PINNING_MODULE = "lmres.link.code"
+"""It reads the program's configuration files, which must not count as the program reading an output back."""
 _WORD = re.compile(r"""[^\s'"=;,&|<>()\0]+""")
 MAX_COMMAND_WORDS = 32
 _log_once = functools.lru_cache(64)(write_log_line)
@@ -130,7 +132,9 @@ class FileEvents:
             if os.path.islink(path):
                 path = os.path.realpath(path)
         if flags & os.O_ACCMODE == os.O_RDONLY:
-            self._report(listener.on_read, path, None)
+            caller = sys._getframe(2).f_back  # beyond ``_dispatch`` and the hook
+            if caller is None or caller.f_globals.get("__name__") != _PINNING_MODULE:
+                self._report(listener.on_read, path, None)
         elif flags & (os.O_TRUNC | os.O_EXCL):
             self._report(listener.on_write, path, None, "replace")
         else:
