@@ -65,11 +65,11 @@ class OutputGuard:
 
         def prepare() -> None:
             self._put_back()
-            first_rank = int(env["RANK"]) - int(env["LOCAL_RANK"])
+            first_rank = int(env.get("RANK", "0")) - int(env.get("LOCAL_RANK", "0"))  # a lone program gets none
             self._ranks = range(first_rank, first_rank + self._context.local_world_size)
             self._notes.assign(self._ranks, settings.run_folder)
             if settings.resume_step or (settings.is_of_replica and settings.run_s):
-                self._notes.collect(int(env["WORLD_SIZE"]), is_new_job=settings.is_new_job)
+                self._notes.collect(int(env.get("WORLD_SIZE", "1")), is_new_job=settings.is_new_job)
                 self._ranks_in_setup = set(self._ranks)
                 self._may_have_new_settings = settings.is_new_job or settings.is_update
                 if is_unobserved:
