@@ -48,6 +48,7 @@ AFTER_TWO_FAULTS = {
     "a setup fails after moving its folder away": 1500069,
     "a job with a tee and its own newer checkpoint continues from a state that was set aside": 1500121,
     "a job with other arguments is killed after clearing its cache": 1500146,
+    "the setup lists and clears a folder with a JSON file that a lost step has replaced": 1600023,
 }
 
 
@@ -56,8 +57,17 @@ def test_a_recovery_that_is_disturbed_does_so_too(tmp_path, case):
     ends_like_a_clean_run(draw(AFTER_TWO_FAULTS[case]), tmp_path)
 
 
-def test_a_standby_with_other_data_is_refused_after_it_has_loaded_the_programs_checkpoint(tmp_path):
-    program = draw(1710025, {"form": "two_calls"})
+MUST_STOP = {
+    "a standby with other data has loaded the checkpoint of a program with the two calls": (1710025, "two_calls"),
+    "a check raises in every attempt, and the last one restores less": (1600015, "unchanged"),
+    "the report of a standby with other data raises": (1600054, "unchanged"),
+}
+
+
+@pytest.mark.parametrize("case", MUST_STOP)
+def test_a_run_stops_instead_of_continuing_from_its_own_checkpoint(tmp_path, case):
+    seed, form = MUST_STOP[case]
+    program = draw(seed, {"form": form})
     result = Runner(origins=[program.origin]).run(program, tmp_path)
     assert result.outcome == "stopped", result
 

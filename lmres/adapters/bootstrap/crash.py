@@ -311,9 +311,13 @@ def fail_worker(session: WorkerSession, type_name: str, message: str, hint: Erro
         signal.alarm(REPORT_TIMEOUT_S)
         # The agent logs a damaged or lost snapshot in more detail, with the files and the fallback step.
         write_log_line(f"lmres: {message}", level="debug" if type_name == "lmres.errors.StateError" else "error")
-        session.send(
-            build_crash_report(session.step, time.monotonic_ns() // 1_000_000, type_name, message, "", hint=hint)
-        )
+        now_ms = time.monotonic_ns() // 1_000_000
+        try:
+            session.send(build_crash_report(session.step, now_ms, type_name, message, "", hint=hint))
+        except Exception:  # without a report, the exit would count as a failure of the program
+            from lmres.link.messages import Crashed
+
+            session.send(Crashed(type_name, message[:MAX_LINE_CHARS], (), session.step, now_ms, False, "internal"))
         signal.alarm(REPORT_TIMEOUT_S + int(hold_timeout_s()))
         session.exit_when_released()
     finally:

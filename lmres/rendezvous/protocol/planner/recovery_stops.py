@@ -98,7 +98,7 @@ def stop_instead_of_fallback(
         if not _has_user_checkpoint(context, cause, resume_failed=resume_failed):
             code = fallback.exit_code_for_unusable_state(resume_failure)
             reason += "; the run ends rather than train again from step 0"
-        elif resume_failed and _may_be_usable(context, case):
+        elif resume_failed and _may_be_usable(context, newest, case):
             code = fallback.exit_code_for_unusable_state(resume_failure)
             reason += f"; the run ends, since its own checkpoint may hold less state; {fresh_start_advice(context)}"
         elif resume_failed and update_wait.replaces_fallback(context, case):
@@ -119,9 +119,10 @@ def stop_instead_of_fallback(
     return Commit(plan=plan, settle="window", failure=case.fallback.reason)
 
 
-def _may_be_usable(context: PlannerContext, case: RecoveryCase) -> bool:
+def _may_be_usable(context: PlannerContext, newest: Plan, case: RecoveryCase) -> bool:
     """Return whether only errors of lmres speak against the snapshot, and the policy accepts no loss of state."""
     is_unfit = fallback.is_state_mismatch(case.cause) or fallback.is_rejected(case.cause)
+    is_unfit = is_unfit and not newest.fallback.direct  # that attempt restores less than the snapshot has
     return case.fallback.had_internal_error and not (is_unfit or context.checkpointing.accepts_any)
 
 
