@@ -201,6 +201,8 @@ class Runner:
         reason = reasons[-1] if reasons else ""
         earlier_files = {name for marker in markers for name in marker.read_text().splitlines()}
         lost = sorted(name for name in earlier_files if not os.path.lexists(case / "work" / name))
+        if program["files"] == "cache":  # the next job has other arguments, and means to delete it
+            lost = [name for name in lost if not name.startswith("cache/")]
         found = oracle.problems_of_stop(clean, run.log, saved=_saved_state(case), reason=reason, lost_files=lost)
         ending = f"exit codes {codes}: {reason}"
         if found:

@@ -15,9 +15,10 @@ import sys
 
 import torch
 
-rank = int(os.environ["RANK"])
+rank = int(os.environ.get("RANK", "0"))
 is_last = rank == int(os.environ["WORLD_SIZE"]) - 1
-torch.distributed.init_process_group("gloo")
+alone = {} if "RANK" in os.environ else {"store": torch.distributed.HashStore(), "rank": 0, "world_size": 1}
+torch.distributed.init_process_group("gloo", **alone)
 torch.manual_seed(0)
 model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(8, 8))
 optimizer = torch.optim.AdamW(model.parameters(), 0.01)

@@ -182,3 +182,10 @@ def test_more_ranks_overwrite_no_numbered_file(tmp_path):
         assert sorted(each for each in models if each[0] == 1) == sorted(earlier)
         assert sorted(path.read_text() for path in shell.folder.glob("out/eval-*")) == sorted(map(str, models))
         assert [torch.load(path) for path in shell.folder.glob("out/last*")] == [[2, 30]]
+
+
+def test_a_program_that_runs_alone_loses_nothing_either(tmp_path, clean):
+    with Shell(tmp_path / "run", is_forked=True) as shell:
+        line = prefixed(shell, f"{PROGRAM} {shlex.quote(IN_SHELL)}", options="--alone").replace("torchrun", "python")
+        assert shell.run(line, KILLS="25") == [0]
+        assert outputs(shell) == clean and "failed to keep" not in shell.log
