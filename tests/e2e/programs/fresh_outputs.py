@@ -16,7 +16,7 @@ import sys
 import torch
 
 rank = int(os.environ.get("RANK", "0"))
-is_last = rank == int(os.environ["WORLD_SIZE"]) - 1
+is_last = rank == int(os.environ.get("WORLD_SIZE", "1")) - 1
 alone = {} if "RANK" in os.environ else {"store": torch.distributed.HashStore(), "rank": 0, "world_size": 1}
 torch.distributed.init_process_group("gloo", **alone)
 torch.manual_seed(0)
