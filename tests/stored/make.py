@@ -67,7 +67,7 @@ def write_managed(source: Path, scratch: Path, files: Path) -> None:
 def main(name: str, revision: str = "") -> None:
     with TemporaryDirectory() as folder:
         scratch, source = Path(folder), HERE.parent.parent
-        files = scratch / "files"
+        files = scratch / "__pycache__"  # holds no outputs, so no snapshot has the path of this folder
         files.mkdir()
         if revision:
             packed = subprocess.check_output(["git", "archive", revision, "lmres"], cwd=source)
