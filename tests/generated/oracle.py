@@ -21,6 +21,7 @@ import torch
 
 from lmres.export.directory import CheckpointDirectory
 from lmres.export.steps import verify_step
+from tests.generated.choices import STEPS
 
 SET_ASIDE = "lmres-set-aside"
 _DOCUMENTED = (SET_ASIDE, "lmres-torn")
@@ -166,6 +167,12 @@ def saved_step(directories: Iterable[Path]) -> tuple[int, Path] | None:
     return max(usable, default=None)
 
 
+def _first_step(name: str) -> int:
+    """Return the earliest step at which the loop writes this file. One that a lost step has begun is written again."""
+    epoch = re.search(r"-(\d)\b", name)
+    return STEPS * (int(epoch[1]) + 1 if epoch else 1)
+
+
 def problems_of_stop(
     clean: Observed, log: str, *, saved: tuple[int, Path] | None, reason: str, lost_files: Iterable[str]
 ) -> list[str]:
@@ -178,7 +185,8 @@ def problems_of_stop(
         reason: Why the run has ended, in its own words.
         lost_files: The files that existed at a fault, and are gone.
     """
-    found = [f"{name}: missing after the stop" for name in lost_files if _comparable_name(name) in clean.files]
+    outputs = (name for name in lost_files if _comparable_name(name) in clean.files)
+    found = [f"{name}: missing after the stop" for name in outputs if not saved or _first_step(name) <= saved[0]]
     if not reason:
         found.append("ended early, and did not say why")
     if saved is None:
