@@ -159,8 +159,8 @@ class SourceCount(NamedTuple):
         first_batch: The hash of the batch at which counting started, or 0 if it is unknown.
         first_sketch: A fingerprint of that batch that tolerates rounding errors.
         is_for_evaluation: Whether no training step has used any of the items.
-        last_item: For such a source, the hash of the last item, or 0 if it is unknown.
-        waiting: For such a queue, the number of batches that it held.
+        last_item: The hash of the last item, or 0 if it is unknown.
+        waiting: For an evaluation's queue, the number of batches that it held.
     """
 
     node: int

@@ -81,6 +81,7 @@ class CountedSource:
         "first_sketch",
         "has_puts",
         "hash_item",
+        "is_hashed",
         "last_item",
         "on_end",
         "rng_use",
@@ -101,7 +102,8 @@ class CountedSource:
         self.evaluation_use = EvaluationUse()
         self.hash_item = hash_item
         self.last_item = 0
-        """The hash of the last item, if only evaluations read the source. Otherwise 0."""
+        """The hash of the last item, if only evaluations read the source or ``is_hashed`` was set. Otherwise 0."""
+        self.is_hashed = False
         self.has_puts = False
         """Whether the training thread has put an item into this queue."""
         self.runs_ahead = False
@@ -150,8 +152,9 @@ class CountedSource:
     def _count(self, item: object, feeds: list[CountedSource]) -> object:
         if training_thread.is_current():
             self.taken += 1
-            if self.evaluation_use.has_idle_step and not self.evaluation_use.feeds_training:
-                self.last_item = self.hash_item(item)
+            use = self.evaluation_use
+            is_hashed = self.is_hashed or (use.has_idle_step and not use.feeds_training)
+            self.last_item = self.hash_item(item) if is_hashed else 0
             for feed in feeds:
                 feed.taken += 1
         return item

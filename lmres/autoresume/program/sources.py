@@ -68,6 +68,12 @@ class SourceTracker:
             if not counted.evaluation_use.feeds_training and self._engine.steps > counted.since:
                 counted.evaluation_use.end_step(has_taken=counted.taken != counted.at_forward)
             counted.at_forward = counted.taken
+            counted.is_hashed = self._engine.phase != "live"
+
+    def prepare_capture(self) -> None:
+        """Hash the items until the next forward. The loop's header may take one that the snapshot then holds."""
+        for counted in self.counted.values():
+            counted.is_hashed = True
 
     def on_evaluation_forward(self, module: torch.nn.Module) -> bool:
         """Record a model's call between two steps that is no training forward. The result only serves quorum mode."""
@@ -94,6 +100,7 @@ class SourceTracker:
                 self.counted[id(source)] = counted
 
         for index, counted in added.items():
+            counted.is_hashed = self._engine.phase != "live"
             counted.first_batch = resolve_hash(batch_hash())
             counted.first_sketch = sketch_of(batch_hash())
             upstream = (
@@ -131,7 +138,7 @@ class SourceTracker:
                 waiting = _queued_items(counted.source) if node.kind is Kind.HIDDEN else 0
                 counts.append(count._replace(is_for_evaluation=True, last_item=counted.last_item, waiting=waiting))
             elif not is_queue or counted.taken >= max(1, self._engine.steps - counted.since - 1):
-                counts.append(count)
+                counts.append(count._replace(last_item=counted.last_item))
 
         def upstream_nodes(count: SourceCount) -> int:
             return len(list(opaque.iter_upstream(walk.graph, [count.node])))
@@ -171,8 +178,7 @@ class SourceTracker:
         if saved.is_for_evaluation:
             return saved.taken - (0 if counted is None else counted.taken), False
         items_per_step = saved.at_forward / max(1, step - 1 - saved.since)
-        has_same_start = counted is not None and _has_same_first_batch(saved, counted)
-        is_moved = user_checkpoint_step > saved.since and not has_same_start
+        is_moved = self.seems_moved(source, saved, user_checkpoint_step)
 
         if counted is None:
             items_before_forward = max(0, round(items_per_step) - (saved.taken - saved.at_forward))
@@ -183,6 +189,17 @@ class SourceTracker:
             count -= round(items_per_step * (user_checkpoint_step - saved.since))
         is_estimate = (is_moved or counted is None) and items_per_step != round(items_per_step)
         return count, is_estimate
+
+    def seems_moved(self, source: object, saved: SourceCount, user_checkpoint_step: int) -> bool:
+        """Return whether the setup may have advanced a source to the user checkpoint, because it begins otherwise."""
+        counted = self.counted.get(id(source))
+        has_same_start = counted is not None and _has_same_first_batch(saved, counted)
+        return user_checkpoint_step > saved.since and not (has_same_start or saved.is_for_evaluation)
+
+    def has_other_last_item(self, source: object, saved: SourceCount) -> bool:
+        """Return whether a source that has been reread has not just delivered the captured item, if that is known."""
+        counted = self.counted.get(id(source))
+        return counted is not None and saved.last_item not in (0, counted.last_item)
 
     def is_counted(self, source: object) -> bool:
         return id(source) in self.counted
@@ -248,7 +265,12 @@ class SourceTracker:
 
         if saved.waiting and not _await_items(source, saved.waiting, report_progress) and not saved.taken:
             return "", Finding("queue_not_refilled", (name,))
-        if saved.last_item and recent_items and _hash_item(recent_items[-1]) != saved.last_item:
+        if (
+            saved.is_for_evaluation
+            and saved.last_item
+            and recent_items
+            and _hash_item(recent_items[-1]) != saved.last_item
+        ):
             return "", Finding("random_evaluation", (name,))
         if rng_before != rng.pack(rng.get_rng()):
             return "", Finding("source_uses_global_rng", (name,))

@@ -236,7 +236,14 @@ class ProgramWriter(VariableWriter):
 
     def compare_jobs(self, job_began_s: float, own_paths: Collection[str]) -> Sequence[VariableDifference]:
         """Log and return how a new job differs. ``own_paths`` are checkpoints and outputs, and so no data."""
-        unread = {self._path_of(source.node) for source in self._source_counts}  # the earlier baseline had begun them
+        sources = [[source.node] for source in self._source_counts]  # the earlier baseline had begun them
+        holders = nodes.reachable_nodes(self._captured.graph, [0]) if sources else ()
+        unread = {
+            nodes.path_of(path, node, key)
+            for path, node in holders
+            for key, part in node.parts().items()
+            if part in sources
+        }
         differences = [diff for diff in self.setup_differences if diff.path not in unread]
         data_changes = [
             diff
@@ -583,6 +590,8 @@ class ProgramWriter(VariableWriter):
 
             before = self._contents.walk(scopes(frame)) if is_filled_early else None
             problem, caveat = sources.skip_items(source, saved, count, name, on_progress)
+            if sources.seems_moved(source, saved, user_checkpoint_step) and sources.has_other_last_item(source, saved):
+                findings.faults.append(USER_CHECKPOINT_MOVED_DATA)
             if before is not None:
                 self.skip_nodes([detach_producer_state(graph, before, self._contents.walk(scopes(frame)))])
             if problem:

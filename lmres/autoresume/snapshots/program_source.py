@@ -53,6 +53,7 @@ class ProgramSource(SnapshotSource):
         self._handlers = handlers
 
     def prepare_capture(self) -> None:
+        self._contents.sources.prepare_capture()
         if not self._engine.captures_at_forward:
             self._engine.stop_at_head(None)
             return
