@@ -49,12 +49,18 @@ AFTER_TWO_FAULTS = {
     "a job with a tee and its own newer checkpoint continues from a state that was set aside": 1500121,
     "a job with other arguments is killed after clearing its cache": 1500146,
     "the setup lists and clears a folder with a JSON file that a lost step has replaced": 1600023,
+    "a stream begins with other inputs after the program's incomplete checkpoint": 1620176,
 }
 
 
 @pytest.mark.parametrize("case", AFTER_TWO_FAULTS)
 def test_a_recovery_that_is_disturbed_does_so_too(tmp_path, case):
     ends_like_a_clean_run(draw(AFTER_TWO_FAULTS[case]), tmp_path)
+
+
+@pytest.mark.parametrize("data", ["shuffling_loader", "loader_worker"])
+def test_a_batch_that_is_fetched_again_after_a_cleared_cache_has_the_same_noise(tmp_path, data):
+    ends_like_a_clean_run(draw(1620072, {"library": "none", "data": data}), tmp_path)
 
 
 MUST_STOP = {

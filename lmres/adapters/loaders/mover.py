@@ -51,6 +51,8 @@ from lmres.adapters.variables.walk import WalkResult
 from lmres.errors import ResumeError
 from lmres.system.log_output import write_log_line
 
+MAX_REFETCHED = 256
+"""Up to this position, workers fetch a whole pass again after its cache was cleared, and so draw the same numbers."""
 LOG_INTERVAL_S = 5.0
 PROBATION_BATCHES = 64
 """The number of batches after loading a state during which a fetch error is attributed to that state."""
@@ -369,7 +371,7 @@ class LoaderRestorer:
             skipped = count
         elif is_same_position and loader.num_workers:
             skipped = skippable_batches(notes, loader.num_workers)
-        elif is_stream(iterator):
+        elif is_stream(iterator) or (self._refetches(iterator) and loader.num_workers and count <= MAX_REFETCHED):
             skipped = 0
         else:
             skipped = max(0, count - len(stale_batches))
@@ -388,7 +390,7 @@ class LoaderRestorer:
         remaining = count - skipped
         if must_exhaust:
             remaining += 1  # the end is only detected by one more fetch
-        self._fetch(iterator, remaining, stale_batches)
+        self._fetch(iterator, remaining, stale_batches, position.rng_at_last_fetch if self.has_stale_data else b"")
 
         loader_pass = _require_pass(iterator)
         loader_pass.pending.draws.clear()
@@ -502,12 +504,21 @@ class LoaderRestorer:
         _set_batch_count(iterator, position.delivered)
         _require_pass(iterator).defer_load(state, load)
 
-    def _fetch(self, iterator: LoaderIterator, count: int, stale_batches: list[object]) -> None:
-        """Fetch ``count`` batches, and overwrite the program's ``stale_batches`` with the last batches fetched."""
+    def _fetch(self, iterator: LoaderIterator, count: int, stale_batches: list[object], last_rng: bytes = b"") -> None:
+        """Fetch batches, and overwrite those that the program holds with the last ones.
+
+        Args:
+            iterator: The pass to advance.
+            count: The number of batches.
+            stale_batches: The batches that the program holds.
+            last_rng: The packed global RNG states for the last fetch, if they are known.
+        """
         loader_pass = _require_pass(iterator)
         rng_before = rng.pack(rng.get_rng())
         last_log_s = time.monotonic()
         for number in range(count):
+            if last_rng and number == count - 1:
+                rng.set_rng(rng.unpack(last_rng))
             try:
                 next(iterator)
             except ResumeError:

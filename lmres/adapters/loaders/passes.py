@@ -88,6 +88,8 @@ class LoaderPosition(NamedTuple):
     """The program's recent changes to the sampler; see ``SamplerChanges``. None if unknown."""
     trail: Sequence[Any] | None = None
     """The fields of a ``Trail``, if a resume would rely on a dataset's state."""
+    rng_at_last_fetch: bytes = b""
+    """The packed global RNG states before the last fetch, if that has followed the step and may use them."""
 
 
 @dataclass(slots=True)
@@ -131,6 +133,7 @@ class LoaderPass:
         self.length = loader_length(loader)
         self.rng_at_creation = rng_at_creation
         self.rng_at_first_index = b""
+        self.rng_at_last_fetch = b""
         self.sampler = b""
         self.sampler_sizes = sampler_sizes(loader)
         self.start_time_s = time.time()
@@ -204,6 +207,7 @@ class LoaderPass:
             draws=self.draws.states_from(skippable - 1),
             changes=self.changes.recent.copy(),
             trail=None if trail is None else list(trail),
+            rng_at_last_fetch=self.rng_at_last_fetch,
         )
 
     def notes(self) -> dict[int, Any]:
@@ -433,6 +437,8 @@ class LoaderTracker:
 
     def __init__(self, engine: Memory, fetch_as_of: FetchAsOf | None = None) -> None:
         self.before_fetch: Callable[[LoaderPass], None] | None = None
+        self.captured_step = -1
+        """The step of the pending capture. The loop's header may fetch the next batch before it."""
         self._fetch_as_of = fetch_as_of
         self._is_tracked: Callable[[DataLoader], bool] = lambda loader: engine.is_protected
         self._next_restore: tuple[PendingLoaderRestore, int] | None = None
@@ -600,6 +606,9 @@ class LoaderTracker:
             if self.before_fetch is not None and not loader_pass.is_in_thread:
                 with engine.ours:
                     self.before_fetch(loader_pass)
+            may_draw = loader_pass.rng_use.is_found or not (loader_pass.delivered or loader_pass.num_workers)
+            is_held = may_draw and self.captured_step == engine.steps
+            loader_pass.rng_at_last_fetch = rng.pack(rng.get_rng()) if is_held else b""
             load, loader_pass.pending.load = loader_pass.pending.load, None
             try:
                 with engine.ours:

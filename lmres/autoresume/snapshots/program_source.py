@@ -54,6 +54,7 @@ class ProgramSource(SnapshotSource):
 
     def prepare_capture(self) -> None:
         self._contents.sources.prepare_capture()
+        self._contents.passes.captured_step = self._engine.steps
         if not self._engine.captures_at_forward:
             self._engine.stop_at_head(None)
             return
