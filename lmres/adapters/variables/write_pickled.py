@@ -116,7 +116,7 @@ class PickledWriter:
             raise ValueError(f"a part of a {node.label} is missing")
 
         saved = Pickle(info.stream, info.is_state, dict(zip(node.names, strings, strict=True)), externals, buffers)
-        if target is not MISSING and current is not None and not buffers and saved.is_same(current):
+        if target is template and current is not None and not buffers and saved.is_same(current):
             return target  # keep its parts, which a running iterator may be using
         return unpickling.load(saved, node.label, target)
 

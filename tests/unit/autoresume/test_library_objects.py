@@ -363,3 +363,9 @@ def test_a_signature_that_the_loop_has_created_is_restored_whatever_its_annotati
     bound = later.held[0].bind(3)
     bound.apply_defaults()
     assert bound.arguments == {"value": 3, "weight": 0.5}
+
+
+def test_an_object_that_is_rebuilt_beside_an_equal_one_is_not_left_empty(monkeypatch):
+    monkeypatch.setattr("lmres.adapters.variables.pickling.Pickle.is_same", lambda *_: True)
+    then, now, _ = carry(lambda: {"curve": np.poly1d([1, 2])}, lambda held: held.update(curve=np.poly1d([1, 2])))
+    assert now["curve"](3) == then["curve"](3)
