@@ -260,6 +260,10 @@ class Attachment(abc.ABC):
         engine.set_resume_step(step)
         engine.steps = step
 
+    def end_declared_setup(self) -> None:
+        """Handle the program's call of ``Session.restore``."""
+        self.outputs.end_setup()
+
     def prepare_repeated_steps(self) -> None:
         """Let a program that has restored its declared state work with a disk that has not returned to that step."""
         for old, new in self.outputs.replaced_folders.items():

@@ -10,7 +10,6 @@ import torch
 from lmres.adapters.attachment import Attachment, WorkerContext
 from lmres.adapters.declared.calls import DeclaredCalls
 from lmres.adapters.declared.metadata import DeclaredReader
-from lmres.adapters.interpose import patches, table
 from lmres.adapters.loaders.passes import LoaderTracker
 from lmres.adapters.steps.guard import Activity
 from lmres.adapters.steps.listeners import ForwardArguments
@@ -73,7 +72,8 @@ class ProgramAttachment(Attachment):
         captured = DeclaredReader(restored, self.context.reporter.mark_progress, self.context.on_failure)
         if captured.is_declared:  # it has no variables and no position in the loop
             self.calls.expect(captured.restored)
-            hiding.prepare_declared(self.engine, self.context.settings, self.outputs)
+            hints = self.hashes.retry_hints
+            hiding.prepare_declared(self.engine, self.context.settings, self.outputs, self.contents.paths, hints)
             return
         self.resumer = Resumer(
             self.engine,
@@ -102,9 +102,12 @@ class ProgramAttachment(Attachment):
         self.engine.capture_at_forwards()
         super().start_at_step()
 
-    def prepare_repeated_steps(self) -> None:
-        patches.remove(table.HIDDEN_OUTPUTS)
+    def end_declared_setup(self) -> None:
+        self.contents.paths.finish()
         places.record_run_start(self.engine.notes)
+        super().end_declared_setup()
+
+    def prepare_repeated_steps(self) -> None:
         super().prepare_repeated_steps()
         repeated_file_ops.install(self.engine, is_on_new_host=bool(self.verifier.findings.host_change))
 
@@ -117,7 +120,6 @@ class ProgramAttachment(Attachment):
             self.checkpointer.withdraw(range(1, engine.steps + 1))
             self.checkpointer.flush()
         self.contents.paths.finish()
-        places.record_run_start(engine.notes)
         self.contents.inputs.stop()
         self.contents.passes.track_only(lambda loader: False)
         engine.listeners.clear()

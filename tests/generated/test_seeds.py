@@ -63,6 +63,10 @@ def test_a_batch_that_is_fetched_again_after_a_cleared_cache_has_the_same_noise(
     ends_like_a_clean_run(draw(1620072, {"library": "none", "data": data}), tmp_path)
 
 
+def test_a_retried_setup_with_the_two_calls_takes_the_next_numbered_folder(tmp_path):
+    ends_like_a_clean_run(draw(1720123, {"form": "two_calls"}), tmp_path)
+
+
 MUST_STOP = {
     "a standby with other data has loaded the checkpoint of a program with the two calls": (1710025, "two_calls"),
     "a check raises in every attempt, and the last one restores less": (1600015, "unchanged"),

@@ -118,7 +118,7 @@ class DeclaredCalls(StepListener):
                 self.activate()
                 with self._engine.ours:
                     end_setup()
-                    attachment.outputs.end_setup()
+                    attachment.end_declared_setup()
                     states = attachment.contents.added_states
                     track_loaders(states, self.passes, attachment.verifier.record_difference)
                     attachment.guard.run(lambda: self._describe_data(frame, own_step), Activity.SNAPSHOTS)

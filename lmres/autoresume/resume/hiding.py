@@ -8,9 +8,11 @@ from collections.abc import Callable
 from pathlib import Path
 
 from lmres.adapters.interpose import patches, table
+from lmres.adapters.schema.notes import Notes
 from lmres.adapters.snapshots.outputs import OutputKeeper
 from lmres.adapters.spi.engine import Memory
 from lmres.adapters.verification import ranks
+from lmres.adapters.verification.retry_hints import RetryHints
 from lmres.autoresume.program.outputs import path_calls, places, setup_paths
 from lmres.autoresume.program.outputs.hidden_checkpoints import LoopCheckpoints
 from lmres.autoresume.program.outputs.hider import hide
@@ -42,13 +44,34 @@ def prepare_start(recorder: SetupRecorder, settings: ResumeSettings) -> None:
     recorder.start(record, journal)
 
 
-def prepare_declared(engine: Memory, settings: ResumeSettings, outputs: OutputKeeper) -> None:
-    """Prepare a setup that leads to ``Session.restore``."""
+def prepare_declared(
+    engine: Memory, settings: ResumeSettings, outputs: OutputKeeper, recorder: SetupRecorder, hints: RetryHints
+) -> None:
+    """Prepare a setup that leads to ``Session.restore``.
+
+    Args:
+        engine: Has the notes of the snapshot.
+        settings: Say whether the last setup has failed.
+        outputs: Knows the run's files.
+        recorder: Records what this setup finds.
+        hints: Carry a fact to the next attempt.
+    """
     notes = engine.notes
-    if settings.has_set_up_failed and notes.run_start and continues_run(settings, notes):
-        leftovers = Leftovers(SetupRecord(notes.setup_record), notes.run_start.began_s, outputs.is_of_run)
-        hide(leftovers, lambda: engine.phase != "live")
+    record = _restore_record(notes, settings, recorder, hints)
+    if settings.has_set_up_failed and notes.run_start and record.text:
+        hide(Leftovers(record, notes.run_start.began_s, outputs.is_of_run))
+        recorder.on_stop.append(lambda: patches.remove(table.HIDDEN_OUTPUTS))
         _log_retry(settings, _FIRST_SETUP)
+    recorder.start(record)
+
+
+def _restore_record(notes: Notes, settings: ResumeSettings, recorder: SetupRecorder, hints: RetryHints) -> SetupRecord:
+    """Return what the run's setups have found, including a failed one's new folder."""
+    record = SetupRecord(notes.setup_record if continues_run(settings, notes) else "")
+    if record.text and hints.previous.series:
+        record.add(f"{hints.previous.series}\n")
+    recorder.on_series = lambda fact: hints.record(series=fact)
+    return record
 
 
 def prepare_resume(attempt: ResumeAttempt, choice: Choice, outputs: OutputKeeper) -> None:
@@ -57,11 +80,8 @@ def prepare_resume(attempt: ResumeAttempt, choice: Choice, outputs: OutputKeeper
     engine = attempt.engine
     settings = attempt.settings
     is_same_run = continues_run(settings, engine.notes)
-    record = SetupRecord(engine.notes.setup_record if is_same_run else "")
     hints = attempt.hashes.retry_hints
-    if record.text and hints.previous.series:
-        record.add(f"{hints.previous.series}\n")
-    attempt.contents.paths.on_series = lambda fact: hints.record(series=fact)
+    record = _restore_record(engine.notes, settings, attempt.contents.paths, hints)
     run_start = engine.notes.run_start
     began_s = run_start.began_s if run_start else settings.job_began_s
 
