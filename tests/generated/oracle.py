@@ -11,6 +11,7 @@ import hashlib
 import pickle
 import re
 import sqlite3
+import sys
 from collections import deque
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
@@ -169,6 +170,8 @@ def saved_step(directories: Iterable[Path]) -> tuple[int, Path] | None:
 
 def _first_step(name: str) -> int:
     """Return the earliest step at which the loop writes this file. One that a lost step has begun is written again."""
+    if name.endswith("final.pt"):  # it follows the last snapshot
+        return sys.maxsize
     epoch = re.search(r"-(\d)\b", name)
     return STEPS * (int(epoch[1]) + 1 if epoch else 1)
 

@@ -50,6 +50,7 @@ AFTER_TWO_FAULTS = {
     "a job with other arguments is killed after clearing its cache": 1500146,
     "the setup lists and clears a folder with a JSON file that a lost step has replaced": 1600023,
     "a stream begins with other inputs after the program's incomplete checkpoint": 1620176,
+    "a checkpoint from the middle of an epoch moves a stream to the start of that epoch": 1640005,
 }
 
 

@@ -590,7 +590,8 @@ class ProgramWriter(VariableWriter):
 
             before = self._contents.walk(scopes(frame)) if is_filled_early else None
             problem, caveat = sources.skip_items(source, saved, count, name, on_progress)
-            if sources.seems_moved(source, saved, user_checkpoint_step) and sources.has_other_last_item(source, saved):
+            is_elsewhere = count < 0 or bool(problem) or sources.has_other_last_item(source, saved)
+            if is_elsewhere and sources.seems_moved(source, saved, user_checkpoint_step):
                 findings.faults.append(USER_CHECKPOINT_MOVED_DATA)
             if before is not None:
                 self.skip_nodes([detach_producer_state(graph, before, self._contents.walk(scopes(frame)))])
