@@ -83,7 +83,9 @@ class CountedSource:
         "hash_item",
         "is_hashed",
         "last_item",
+        "last_value",
         "on_end",
+        "repeats",
         "rng_use",
         "runs_ahead",
         "since",
@@ -104,6 +106,10 @@ class CountedSource:
         self.last_item = 0
         """The hash of the last item, if only evaluations read the source or ``is_hashed`` was set. Otherwise 0."""
         self.is_hashed = False
+        self.last_value: object = None
+        """The last item, if ``is_hashed`` was set."""
+        self.repeats = 0
+        """How often the iterator still returns that item again, without counting it."""
         self.has_puts = False
         """Whether the training thread has put an item into this queue."""
         self.runs_ahead = False
@@ -128,6 +134,9 @@ class CountedSource:
         return self
 
     def __next__(self) -> object:
+        if self.repeats:
+            self.repeats -= 1
+            return self.last_value
         counts = [feed.taken for feed in self.feeds]
         item = self.rng_use.fetch(next, self.source)
         bypassed = [feed for feed, count in zip(self.feeds, counts, strict=True) if feed.taken == count]
@@ -155,6 +164,7 @@ class CountedSource:
             use = self.evaluation_use
             is_hashed = self.is_hashed or (use.has_idle_step and not use.feeds_training)
             self.last_item = self.hash_item(item) if is_hashed else 0
+            self.last_value = item if self.is_hashed else None
             for feed in feeds:
                 feed.taken += 1
         return item

@@ -190,6 +190,23 @@ class SourceTracker:
         is_estimate = (is_moved or counted is None) and items_per_step != round(items_per_step)
         return count, is_estimate
 
+    def repeat_warmup_items(
+        self, source: object, saved: SourceCount, count: int, feeds: Collection[tuple[object, SourceCount]]
+    ) -> None:
+        """Keep a new iterator from taking its feed too far, because a warm-up has read that through an earlier one.
+
+        Args:
+            source: The live iterator, such as an ``islice``.
+            saved: Its captured counters.
+            count: The number of its items that are about to be discarded.
+            feeds: The live sources that it reads, with their counters. Only one that has kept pace with it counts.
+        """
+        for feed, saved_feed in () if self.is_counted(source) else feeds:
+            counted = self.counted.get(id(feed))
+            if counted is not None and saved_feed.since + saved_feed.taken == saved.since + saved.taken:
+                counted.repeats = max(0, min(counted.taken, count - (saved_feed.taken - counted.taken)))
+                return
+
     def seems_moved(self, source: object, saved: SourceCount, user_checkpoint_step: int) -> bool:
         """Return whether the setup may have advanced a source to the user checkpoint, because it begins otherwise."""
         counted = self.counted.get(id(source))
@@ -313,6 +330,7 @@ class SourceTracker:
                 counted.feeds = [self.counted[key] for key in iterator_ids if key in self.counted]
 
             saved = saved_counts.get(source_id, unknown)
+            counted.repeats = 0
             counted.since = saved.since
             counted.taken = saved.taken
             counted.at_forward = saved.at_forward

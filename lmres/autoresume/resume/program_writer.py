@@ -568,20 +568,22 @@ class ProgramWriter(VariableWriter):
             source = walk.objects[matches[saved.node]]
             name = self._path_of(saved.node)
             is_filled_early = opaque.is_queue(graph[saved.node])  # its producer started before the restore
-            if user_checkpoint_step and is_filled_early and not saved.is_for_evaluation:
-                findings.may_have_moved_data = True
+            findings.may_have_moved_data |= (
+                bool(user_checkpoint_step and is_filled_early) and not saved.is_for_evaluation
+            )
             # Rereading a downstream source has already consumed this source's items.
             if saved.node in consumed_nodes and not sources.is_counted(source):
                 self.skip_nodes([saved.node])
                 continue
 
-            consumed_nodes.update(index for index, _ in opaque.iter_upstream(graph, [saved.node]))
+            consumed_nodes |= (upstream := {index for index, _ in opaque.iter_upstream(graph, [saved.node])})
             count, is_estimated = sources.items_to_skip(
                 source, saved, self._captured.step, user_checkpoint_step, is_read_by_loop=saved.node in read_by_loops
             )
+            feeds = (each for each in to_reread if each.node in upstream and each.node in matches)
+            sources.repeat_warmup_items(source, saved, count, [(walk.objects[matches[f.node]], f) for f in feeds])
             is_assumed_moved = user_checkpoint_step > saved.since and not sources.is_counted(source)
-            if is_assumed_moved and not (saved.is_for_evaluation or self._captured.next_batch_hash):
-                findings.faults.append(USER_CHECKPOINT_MOVED_DATA)  # no batch would show whether it is so
+            is_unchecked = is_assumed_moved and not (saved.is_for_evaluation or self._captured.next_batch_hash)
             if is_estimated:
                 findings.unverified.append(Finding("estimated_position", (name,)))
             if not user_checkpoint_step and sources.first_batch_differs(source, saved):
@@ -591,7 +593,7 @@ class ProgramWriter(VariableWriter):
             before = self._contents.walk(scopes(frame)) if is_filled_early else None
             problem, caveat = sources.skip_items(source, saved, count, name, on_progress)
             is_elsewhere = count < 0 or bool(problem) or sources.has_other_last_item(source, saved)
-            if is_elsewhere and sources.seems_moved(source, saved, user_checkpoint_step):
+            if is_unchecked or (is_elsewhere and sources.seems_moved(source, saved, user_checkpoint_step)):
                 findings.faults.append(USER_CHECKPOINT_MOVED_DATA)
             if before is not None:
                 self.skip_nodes([detach_producer_state(graph, before, self._contents.walk(scopes(frame)))])
