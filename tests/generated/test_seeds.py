@@ -51,6 +51,8 @@ AFTER_TWO_FAULTS = {
     "the setup lists and clears a folder with a JSON file that a lost step has replaced": 1600023,
     "a stream begins with other inputs after the program's incomplete checkpoint": 1620176,
     "a checkpoint from the middle of an epoch moves a stream to the start of that epoch": 1640005,
+    "the program's newer checkpoint has a module with one more child": 1650107,
+    "an exception keeps a stream's position from being compared": 1650125,
 }
 
 

@@ -53,6 +53,7 @@ class SourceTracker:
         self.needs_scan = True
         """Whether a source may have been created since the last call of ``watch``."""
         self._engine = engine
+        self._last_skipped = 0
         self.counted: weakref.WeakValueDictionary[int, CountedSource] = weakref.WeakValueDictionary()
 
     def on_new_epoch(self) -> None:
@@ -214,9 +215,9 @@ class SourceTracker:
         return user_checkpoint_step > saved.since and not (has_same_start or saved.is_for_evaluation)
 
     def has_other_last_item(self, source: object, saved: SourceCount) -> bool:
-        """Return whether a source that has been reread has not just delivered the captured item, if that is known."""
+        """Return whether a source is not known to have delivered the captured last item. Call after ``skip_items``."""
         counted = self.counted.get(id(source))
-        return counted is not None and saved.last_item not in (0, counted.last_item)
+        return saved.last_item not in (0, self._last_skipped if counted is None else counted.last_item)
 
     def is_counted(self, source: object) -> bool:
         return id(source) in self.counted
@@ -280,14 +281,10 @@ class SourceTracker:
                     f"lmres: {name} is not seekable; rereading it to restore its position: item {number} of {count}"
                 )
 
+        self._last_skipped = _hash_item(recent_items[-1]) if saved.last_item and recent_items else 0
         if saved.waiting and not _await_items(source, saved.waiting, report_progress) and not saved.taken:
             return "", Finding("queue_not_refilled", (name,))
-        if (
-            saved.is_for_evaluation
-            and saved.last_item
-            and recent_items
-            and _hash_item(recent_items[-1]) != saved.last_item
-        ):
+        if saved.is_for_evaluation and recent_items and self._last_skipped != saved.last_item:
             return "", Finding("random_evaluation", (name,))
         if rng_before != rng.pack(rng.get_rng()):
             return "", Finding("source_uses_global_rng", (name,))

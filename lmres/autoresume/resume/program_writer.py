@@ -297,8 +297,15 @@ class ProgramWriter(VariableWriter):
     def can_undo_load(self) -> bool:
         """Return whether the snapshot can overwrite all that a newer user checkpoint has changed in this setup.
 
-        It lacks the values that had not changed yet, and cannot move a data source back that must be reread.
+        It lacks the values that had not changed yet, cannot move a data source back that must be reread, and removes
+        no member from a module.
         """
+        captured = self._captured.graph
+        live = self._setup_walk.graph
+        for index, live_index in compare.match_nodes(captured, live).items():
+            members = {name for name in live[live_index].names if name[:1] in nodes.MEMBER_PREFIXES}
+            if live[live_index].kind is Kind.OBJECT and not members.issubset(captured[index].names):
+                return False
         captured_globals = package_state.captured_globals(self._captured.graph)
         if any(name not in captured_globals.get(module, ()) for module, name in self._contents.loaded_globals):
             return False
