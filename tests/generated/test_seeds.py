@@ -53,6 +53,7 @@ AFTER_TWO_FAULTS = {
     "a checkpoint from the middle of an epoch moves a stream to the start of that epoch": 1640005,
     "the program's newer checkpoint has a module with one more child": 1650107,
     "an exception keeps a stream's position from being compared": 1650125,
+    "a worker dies in the next job before it passes the checkpoint of a signal handler": 1660134,
 }
 
 

@@ -91,7 +91,9 @@ class WorkerCheckpoints(OwnCheckpoints):
         """Return whether this run has saved the newer user checkpoint that the setup has loaded from these paths."""
         settings = self.settings
         if settings.is_new_job or self._record.adopted_step > settings.resume_step:
-            return self.is_of_run(settings.resume_step, step)
+            if is_of_run := self.is_of_run(settings.resume_step, step):
+                self.record_save(step)  # for the later restarts of this job
+            return is_of_run
         is_from_this_job = not loaded_paths or any(_modified_s(path) >= settings.job_began_s for path in loaded_paths)
         return step <= self._record.saved_step or (settings.reached_step > 0 and is_from_this_job)
 
