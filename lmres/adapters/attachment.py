@@ -257,8 +257,7 @@ class Attachment(abc.ABC):
             self.adopt_checkpoint(step)
         self.resumer = None
         engine.set_resumer(None)
-        engine.set_resume_step(step)
-        engine.steps = step
+        engine.count_from(step)
 
     def end_declared_setup(self) -> None:
         """Handle the program's call of ``Session.restore``."""

@@ -164,6 +164,11 @@ class StepEngine(InternalCode):
     def set_resume_step(self, step: int) -> None:
         self.resume_step = step
 
+    def count_from(self, step: int) -> None:
+        """Count the steps from a state that the setup has loaded."""
+        self.resume_step = step
+        self.steps = step
+
     def is_lost(self, path: str) -> bool:
         """Return whether a file or directory was last modified in steps that a restart has rolled back."""
         try:

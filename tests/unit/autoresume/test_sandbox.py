@@ -109,7 +109,7 @@ def test_nothing_is_sandboxed_in_loaders_and_forwards_or_after_the_restore_point
 
 
 def test_an_error_of_the_program_is_still_raised(tmp_path: Path) -> None:
-    head = "os.remove('old.pt')\ntry: os.remove('missing'); sys.exit('no error')\nexcept FileNotFoundError: pass"
+    head = "os.remove('old.pt')\ntry: open('missing'); sys.exit('no error')\nexcept FileNotFoundError: pass"
     assert run(tmp_path, head) == ["os.remove of old.pt"]
 
 
