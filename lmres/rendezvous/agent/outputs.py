@@ -87,7 +87,8 @@ class OutputGuard:
             while not self._is_closed:
                 with self._work_lock:
                     is_due, self._has_new_snapshot = self._has_new_snapshot, False
-                    if not self._is_closed and (self._notes.read_own() or is_due):
+                    if not self._is_closed and (self._notes.have_files_changed() or is_due):
+                        self._notes.read_own()
                         self._notes.publish()
                 time.sleep(PUBLISH_INTERVAL_S)
 
