@@ -28,7 +28,17 @@ from tests.sim.world import World
 
 STORE_HOST = "n0"
 READ_TIMEOUT_MS = 90_000
-THEMES = ("lost for good", "reboots", "partitions", "partitions", "mixed")
+THEMES = (
+    "lost for good",
+    "reboots",
+    "partitions",
+    "partitions",
+    "mixed",
+    "store cut off",
+    "store cut off",
+    "late hosts",
+)
+NETWORK_THEMES = ("store cut off", "late hosts")
 _CLOCK = SimpleNamespace(monotonic=lambda: 0.0)
 """Stands in for ``time`` in the driver's module, and shows the clock of the agent that acts."""
 
@@ -248,6 +258,31 @@ class StateOutlivesStore(Invariant):
             self.fail(f"state_outlives_store: the agents end with {codes}")
 
 
+class PartitionLosesNothing(Invariant):
+    """If only the network fails, no safe state is given up. A group that has only missed the store is not restarted."""
+
+    world: StoreWorld
+
+    def __init__(self, oracle: Oracle) -> None:
+        super().__init__(oracle)
+        self._safe_step = 0
+
+    def made_step(self, plan: Plan, step: int, *, is_protected: bool) -> None:
+        if (safe := self.world.states.newest_safe) is not None:
+            self._safe_step = max(self._safe_step, safe[0].step)
+
+    def trains(self, plan: Plan, group: dict[int, tuple[Process, Workers]]) -> None:
+        theme = self.world.scenario.theme
+        if theme == "store cut off" and plan.generation > 1:
+            self.fail(f"healthy_group_trains_on: {plan.plan_id} has restarted the workers: {plan.reason}")
+        if theme == "late hosts" and plan.recovery_step < self._safe_step:
+            self.fail(f"live_state_is_kept: {plan.plan_id} begins at {plan.recovery_step}, not at {self._safe_step}")
+
+    def ends(self, process: Process, end: AgentExit) -> None:
+        if self.world.scenario.theme in NETWORK_THEMES and end.run_over and end.exit_code:
+            self.fail(f"live_state_is_kept: the run ends: {end.reason}")
+
+
 class StoreOracle(Oracle):
     def asks(self, process: Process, txn: Txn) -> None:
         """These invariants need not know what the writer of a plan has read."""
@@ -270,7 +305,7 @@ class StoreWorld(World):
         self.states.durable_interval = None
         self.program.flaw = ""
         self.program.resizing = "works"
-        self.oracle = StoreOracle(self, (OneGroupTrains, StateOutlivesStore))
+        self.oracle = StoreOracle(self, (OneGroupTrains, StateOutlivesStore, PartitionLosesNothing))
         self.is_survivable = self.scenario.theme in ("lost for good", "reboots")
         self.store_id: int | None = None
         self.sides: dict[str, int] = {}
@@ -348,12 +383,45 @@ class StoreWorld(World):
             self.sides = {host: 1 for host in hosts if host == STORE_HOST or (kind != "store" and host not in training)}
         self.log(f"FAULT the network has the sides {self.sides}, and blocks the store for {sorted(self.blocked)}")
 
+    def cut_off_store(self) -> None:
+        """Cut off the store with the standbys, and maybe start new hosts there. The group's hosts return one by one."""
+        chance = self.chance
+        timeout_ms = self.scenario.timeout_ms
+        training = sorted(process.node_id for process in self.living() if process.is_running)
+        self.sides = dict.fromkeys(training, 1)
+        self.log(f"FAULT {training} are cut off from the store")
+        length_ms = chance.randint(timeout_ms // 2, 5 * timeout_ms)
+        if chance.random() < 0.4:
+            for number, node_id in enumerate(training):
+                name = chance.choice((node_id, f"new{number}"))
+                self.after(chance.randint(0, length_ms), lambda name=name, at=number: self.launch(name, f"other{at}"))
+
+        def mend() -> None:
+            self.sides, self.blocked = {}, set(training)
+            for node_id in training:
+                self.after(chance.randint(0, timeout_ms // 3), lambda node_id=node_id: self.blocked.discard(node_id))
+
+        self.after(length_ms, mend)
+
+    def cut_off_some_hosts(self) -> None:
+        """Cut off all training hosts but one, which return one by one, before their steps could have been repeated."""
+        training = sorted(process.node_id for process in self.living() if process.is_running)
+        late = self.chance.sample(training, len(training) - 1)
+        self.sides = dict.fromkeys(late, 1)
+        self.log(f"FAULT {late} are cut off")
+        at_ms = self.scenario.timeout_ms + self.chance.randint(0, 8_000)
+        for node_id in late:
+            self.after(at_ms, lambda node_id=node_id: self.sides.pop(node_id, None))
+            at_ms += self.chance.randint(0, self.scenario.timeout_ms // 2)
+
 
 def _scenario_of(chance: random.Random) -> Scenario:
     drawn = scenario_of(chance)
     theme = chance.choice(THEMES)
     min_nodes = chance.randint(2, 4) if theme == "lost for good" else chance.randint(1, 3)
     standbys = chance.randint(1, min_nodes - 1) if theme == "lost for good" else chance.randint(min_nodes == 1, 3)
+    if theme in NETWORK_THEMES:
+        min_nodes, standbys = chance.randint(2, 5), chance.randint(1, 4)
     shrinks = theme in ("partitions", "mixed") and chance.random() < 0.2
     return replace(
         drawn,
@@ -366,7 +434,7 @@ def _scenario_of(chance: random.Random) -> Scenario:
         join_timeout_ms=60_000,
         max_restarts=100,
         recovery=replace(drawn.recovery, on_no_standby="shrink" if shrinks else "wait", node_strikes=10),
-        total_steps=60 if theme == "lost for good" else 200,
+        total_steps=60 if theme == "lost for good" else 400 if theme in NETWORK_THEMES else 200,
         safety_ms=60_000,
         patience_ms=400_000,
         lost_answers=drawn.lost_answers if theme == "mixed" else 0.0,
@@ -380,6 +448,11 @@ def _schedule(world: StoreWorld) -> None:
     hosts = [f"n{number}" for number in range(world.scenario.agents)]
     if theme == "lost for good":
         world.after(chance.randint(7_000, 10_000), lambda: world.power_off(STORE_HOST, None))
+    if theme in NETWORK_THEMES:
+        world.after(
+            chance.randint(15_000, 20_000),
+            world.cut_off_store if theme == "store cut off" else world.cut_off_some_hosts,
+        )
     if theme in ("reboots", "mixed"):
         for at_ms in (10_000, 35_000) if theme == "reboots" else [chance.randint(1_000, 55_000) for _ in range(3)]:
             host = chance.choice((STORE_HOST, STORE_HOST, chance.choice(hosts)))

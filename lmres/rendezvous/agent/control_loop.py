@@ -198,6 +198,7 @@ class ControlLoop:
         self._storeless = StorelessLink(context, self._worker_state)
         self._peers.add_responder(self._storeless.answer)
         connection.access.is_store_host_alive = self._storeless.is_store_host_alive
+        self._was_unheard = False  # Whether the run may have decided without this host since it last had a slot.
         self._is_storeless = False  # Whether the user has been told that the group trains without the store.
         self._slowdowns = SlowdownMemory()
         self._master_port = MasterPort(options.ports)
@@ -388,6 +389,7 @@ class ControlLoop:
             self.context.guardian.close,
             # Keep the heartbeats going until here, or the guardian would kill workers that still have time to save.
             self._guardian_closed.set,
+            self._tell_store_of_success,
             self._store_watch.stop,
             # The store process exits once the last agent has said goodbye.
             lambda: self._connection.store.bye(timeout_ms=1_000),
@@ -395,6 +397,12 @@ class ControlLoop:
             self._master_port.release,
             self._reap_server,
         )
+
+    def _tell_store_of_success(self) -> None:
+        def may_wait() -> bool:
+            return self._lifecycle.preemption_notice is None and self._take_notice() is None
+
+        self._storeless.deliver_result(self._connection.store, may_wait)
 
     def _stop_store_supervisor(self) -> None:
         if self._connection.supervisor is not None:
@@ -419,12 +427,24 @@ class ControlLoop:
         view = self.context.agent.view
         plan = self.outcome.plan if self.outcome is not None else None
         is_in_a_hurry = self._lifecycle.leave_request is not None  # after a second signal
+        if self._was_unheard and not is_in_a_hurry and self._holds_newer_state():
+            return self._workers_plan
         if plan is None or view.is_over or is_in_a_hurry or not self._has_snapshot(plan):
             return None
         is_alone = all(member.node_id == self.context.me.node_id for member in view.live_members())
         error = self._lifecycle.error
         is_bug = error is not None and not isinstance(error, LmresError)  # it may end all agents at once
         return plan if is_alone or is_bug else None
+
+    def _holds_newer_state(self) -> bool:
+        """Return whether the vault has a safe snapshot beyond the step at which the run has gone on or has ended."""
+        view = self.context.agent.group_records
+        plan = view.newest_plan()
+        summary = self._vault.summary if self._vault is not None else None
+        stop = view.stop_request()
+        if summary is None or (view.finished and not view.finished.exit_code) or (stop is not None and stop.discard):
+            return False
+        return (summary.safe_step or 0) > (plan.recovery_step if plan is not None else 0)
 
     @property
     def _wants_files(self) -> bool:
@@ -599,6 +619,8 @@ class ControlLoop:
             return
 
         self._is_storeless = False
+        if outcome.status in ("active", "joining"):
+            self._was_unheard = outcome.status == "joining"
         if agent.restorer.joined_id and self._reporter.is_first_time(agent.restorer.joined_id):
             self._code.on_store_replaced(must_publish=agent.cache.decider_index() in range(NUM_DECIDERS))
             self._readiness.on_store_replaced()
@@ -772,6 +794,7 @@ class ControlLoop:
         group = self.context.agent.storeless
         if group is None or self._storeless.silent_ms < VALID_SHARE * group.timeout_ms:
             return
+        self._was_unheard = True
         if group.has_failed:
             if self._is_storeless:
                 self._is_storeless = False

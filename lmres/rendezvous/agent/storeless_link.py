@@ -4,17 +4,20 @@ A thread of its own sends the reports, because the control thread blocks in its 
 while the store answers.
 """
 
+import logging
 import math
 import socket
 import threading
 import time
 from collections.abc import Callable
+from dataclasses import replace
 
-from lmres.errors import RecordError
+from lmres.errors import RecordError, StoreError, StoreRefused, StoreReplaced, StoreUnavailable
 from lmres.rendezvous.agent.context import AgentContext, now_ms
+from lmres.rendezvous.agent.driver import LONG_OUTAGE_LEASES
 from lmres.rendezvous.agent.peer_monitor import request_from_peer
 from lmres.rendezvous.protocol.codec import decode, encode
-from lmres.rendezvous.protocol.records import Member
+from lmres.rendezvous.protocol.records import Member, RunConfig
 from lmres.rendezvous.protocol.storeless import (
     CONFIRM_SHARE,
     REPORT_SHARE,
@@ -22,9 +25,14 @@ from lmres.rendezvous.protocol.storeless import (
     GroupState,
     StorelessGroup,
 )
+from lmres.store.api import Store, Txn
 from lmres.system.framing import frame
 
+log = logging.getLogger("lmres")
+
 _TOLD_POLL_S = 0.05
+_DELIVERY_TIMEOUT_MS = 1_000
+_DELIVERY_RETRY_S = 0.25
 
 
 class StorelessLink:
@@ -111,6 +119,28 @@ class StorelessLink:
         with self._lock:
             state = GroupState() if group is None else group.answer(report, now_ms())
         return frame(encode(state).encode())
+
+    def deliver_result(self, store: Store, may_wait: Callable[[], bool]) -> None:
+        """As the root of a group that has succeeded without the store, try for a while to tell the agents beside it."""
+        agent = self._context.agent
+        group = agent.storeless
+        result = group.result() if group is not None and group.parent_id is None else None
+        if result is None:
+            return
+        is_same_run = agent.view.compare_unchanged(agent.keys.key(RunConfig))
+        txn = Txn(compares=(is_same_run,), success=(agent.cache.put_op(replace(result, files=None)),))
+        wait_s = LONG_OUTAGE_LEASES * self._timeout_s
+        deadline_s = time.monotonic() + wait_s
+        log.warning("the training has ended; trying for up to %.0f s to tell the agents beside the store", wait_s)
+        while time.monotonic() < deadline_s and may_wait():
+            try:
+                store.transact(txn, timeout_ms=_DELIVERY_TIMEOUT_MS)
+            except StoreError as error:
+                if isinstance(error, StoreUnavailable) and not isinstance(error, StoreRefused | StoreReplaced):
+                    time.sleep(_DELIVERY_RETRY_S)
+                    continue
+                log.warning("the store that the run had is gone: %s", error)
+            return
 
     def close(self) -> None:
         """Stop reporting. After a success without the store, wait until the agents that ask this one know of it."""

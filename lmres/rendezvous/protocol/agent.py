@@ -14,7 +14,7 @@ from operator import attrgetter
 
 from lmres.errors import ExitCode
 from lmres.gemini.protocol.inventory import SnapshotInventory
-from lmres.rendezvous.protocol import control_cycle, records
+from lmres.rendezvous.protocol import control_cycle, cut_off, records
 from lmres.rendezvous.protocol.control_cycle import (
     AgentExit,
     AgentSettings,
@@ -45,7 +45,7 @@ from lmres.rendezvous.protocol.records import (
 from lmres.rendezvous.protocol.removal import RecordPruner
 from lmres.rendezvous.protocol.restoration import RunRestorer
 from lmres.rendezvous.protocol.store_cache import RegistrationLost, StoreCache, StoreReset
-from lmres.rendezvous.protocol.storeless import StorelessGroup, is_only_possible_group
+from lmres.rendezvous.protocol.storeless import StorelessGroup, may_train_alone
 from lmres.rendezvous.protocol.view import StoredRecord, StoreView
 from lmres.scout.failures import failure_traits
 from lmres.scout.health.pairs import PairCheck
@@ -234,7 +234,7 @@ class Agent:
         """Return whether the rest of this cycle, after its heartbeat, would only arrive at the outcome of ``cycle``."""
         if self.view.version is not cycle.version or _stable_inputs(inputs) != cycle.inputs:
             return False
-        if next(self._lost_members(inputs.now_ms), None) is not None:
+        if next(self._lost_members(inputs.now_ms), None) is not None or self.cache.leases.cut_off_ms(inputs.now_ms):
             return False
         return self._next_cycle_ms(inputs.now_ms) == cycle.outcome.next_cycle_ms
 
@@ -264,7 +264,7 @@ class Agent:
             group = StorelessGroup(plan, self.me.incarnation, self.cache.leases.timeout_ms)
         if not self.restorer.is_settling:
             is_fenced = self.settings.quorum is None
-            group.is_only_group = is_fenced and is_only_possible_group(self.view, self.settings.recovery)
+            group.is_only_group = is_fenced and may_train_alone(self.view)
         group.parent = self.view.member(group.parent_id or "") or group.parent
         self.storeless = group
         return True
@@ -307,12 +307,27 @@ class Agent:
             yield from self._publish_inventory(inputs)
             yield from self.removal.sync_view()
             yield from self._decide(inputs)
+            yield from self._await_cut_off_group(inputs.now_ms)
         yield from self.preemption.summarize_final_checkpoint()
         self._exit_if_required(inputs)
 
         if self.joiner.is_admitted:
             self.event_deriver.collect(self.view, has_reports=cache.has_all_reports)
         yield from self.removal.prune()
+
+    def _await_cut_off_group(self, now_ms: int) -> StoreRequests:
+        """Say that no training host is heard, and end the run after ``join_timeout``."""
+        leases = self.cache.leases
+        silence_ms = leases.cut_off_ms(now_ms)
+        if silence_ms:
+            self._cycle.is_steady = False
+        if silence_ms < leases.timeout_ms or self.view.is_over:
+            return
+        self.reason = cut_off.describe_wait(leases)
+        self._cycle.alert = True
+        if silence_ms >= self.settings.join_timeout_ms:
+            next_plan = self.keys.key(Plan, self.view.generation + 1)
+            yield from self.cache.compare_and_set(cut_off.give_up(self.view, silence_ms), unless_changed=(next_plan,))
 
     def _join(self, inputs: CycleInputs) -> StoreRequests:
         yield from self.joiner.try_join(inputs)
@@ -444,6 +459,7 @@ class Agent:
         leases = self.cache.leases
         self.peer_losses.observe(self.view, leases, now_ms)
         leases.disconnected = disconnected_nodes(self.view, leases)
+        self.cache.update_spared()
         leases.allows_longer_timeouts = is_undisturbed(self.view) and not has_safe_snapshot(self.view, leases)
         for member in self.cache.watched_members():
             if leases.is_expired(member.node_id, now_ms):

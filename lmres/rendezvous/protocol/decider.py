@@ -182,6 +182,8 @@ class Decider:
                         join_timed_out = self.timing(group).record_wait(decision, now_ms)
                         if join_timed_out and group is None:
                             self.join_failure = f"no worker group formed within join_timeout: {decision.reason}"
+                case Commit(plan=plan) if plan.action != "stop" and cache.leases.cut_off_ms(now_ms):
+                    pass  # the group may be training without the store
                 case Commit() if self._schedule_commit(self.timing(group), decision, now_ms):
                     yield from self._commit(decision, clock_s)
                 case Finished():

@@ -232,7 +232,7 @@ class RunJoiner:
         me = cache.me
         gone = cache.view.gone(me.node_id)
         if me.incarnation == self._registered_incarnation or (gone is not None and gone.incarnation == me.incarnation):
-            me = replace(me, incarnation=self.new_incarnation())
+            me = replace(me, incarnation=self.new_incarnation(), has_rejoined=True)
             cache.me = me
 
         fence = RegistrationFence(node_id=me.node_id, incarnation=me.incarnation)

@@ -68,6 +68,7 @@ class LeaseTable:
         allows_longer_timeouts: Whether a lease's own timeout applies. It does not after a failure or a request to stop,
             or once a snapshot is safe.
         disconnected: The nodes whose connection an agent has seen close since their last heartbeat.
+        spared: The nodes whose lease does not expire (``cut_off.py``).
         safe_nodes: The nodes whose last lease reports a safe snapshot.
     """
 
@@ -75,6 +76,7 @@ class LeaseTable:
     timeout_ms: int
     allows_longer_timeouts: bool = False
     disconnected: Collection[str] = ()
+    spared: Collection[str] = ()
     safe_nodes: set[str] = field(default_factory=set)
     _leases: dict[str, ObservedLease] = field(default_factory=dict)
     _last_read_ms: int | None = None
@@ -194,7 +196,13 @@ class LeaseTable:
         )
 
     def is_expired(self, node_id: str, now_ms: int) -> bool:
-        return self.silence_ms(node_id, now_ms) >= self.timeout_of(node_id)
+        return node_id not in self.spared and self.silence_ms(node_id, now_ms) >= self.timeout_of(node_id)
+
+    def cut_off_ms(self, now_ms: int) -> int:
+        """Return for how long all spared nodes have been silent, or 0 if there are none or one is heard."""
+        if not all(self.is_silent(node_id, now_ms) for node_id in self.spared):
+            return 0
+        return min((self.silence_ms(node_id, now_ms) for node_id in self.spared), default=0)
 
     def may_be_alive(self, node_id: str, now_ms: int) -> bool:
         """Return whether the node has a lease that has not expired."""
@@ -213,7 +221,7 @@ class LeaseTable:
         remaining_ms = [
             self.timeout_of(node_id) - self.silence_ms(node_id, now_ms)
             for node_id in node_ids
-            if node_id in self._leases
+            if node_id in self._leases and node_id not in self.spared
         ]
         return max(0, min(remaining_ms, default=self.timeout_ms))
 

@@ -582,6 +582,7 @@ class Member(AgentRecord):
         host_index: The scheduler's index of the host, if there is one.
         worker_role: torchrun's ``--role``, or None for the default role.
         is_on_store_host: True if the agent runs on the host of the ``tcp`` store.
+        has_rejoined: Whether this process has had an earlier incarnation in the run.
         prefers_standby: True if the node should train only when no other node can (see ``planner/store_host.py``).
         clock_offset_ms: How far this host's wall clock is ahead of the run's reference clock, which is that of the
             first agent. Only for display.
@@ -608,6 +609,7 @@ class Member(AgentRecord):
     worker_role: str | None = None
     is_on_store_host: bool | None = None
     prefers_standby: bool | None = None
+    has_rejoined: bool | None = None
     clock_offset_ms: int = 0
     other_addresses: tuple[str, ...] = ()
     command: str | None = None

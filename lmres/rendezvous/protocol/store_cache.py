@@ -5,7 +5,8 @@ The same rules apply to runs of every size:
 1. Every write of a registered agent is conditional on its registration. A delayed request therefore fails if another
    agent has taken the node id or if the run's records were deleted.
 2. The *deciders* watch all leases and run the planner. They are the first ``NUM_DECIDERS`` members, or all members if
-   the run has a plan and at most ``MAX_SMALL_RUN_AGENTS`` members. Other agents watch only the deciders' leases.
+   the run has a plan and at most ``MAX_SMALL_RUN_AGENTS`` members. Other agents watch only the deciders' leases,
+   and if they have no slot, those of the first ``NUM_DECIDERS`` standbys (see ``cut_off.py``).
 3. Only deciders read the reports of all agents, in pages of ``REPORT_PAGE_SIZE``. Any other agent reads back the
    reports that it wrote and, for each plan, the inventories that its vault needs. A new decider first reads everything
    that it has missed, so that it decides on the records of a single revision.
@@ -29,6 +30,7 @@ from lmres.rendezvous.protocol import records
 from lmres.rendezvous.protocol.abbreviated_plans import abbreviate
 from lmres.rendezvous.protocol.codec import encode, encode_compressed
 from lmres.rendezvous.protocol.control_cycle import CycleInputs, StoreAttempt, StoreRequests
+from lmres.rendezvous.protocol.cut_off import spared_nodes
 from lmres.rendezvous.protocol.leases import LeaseTable
 from lmres.rendezvous.protocol.peer_loss import loss_reason
 from lmres.rendezvous.protocol.plan import Plan
@@ -413,7 +415,7 @@ class StoreCache:
             (self.heartbeat_op(inputs),),
             (self._registration_compare(),),
             gets=sorted(self._unconfirmed_writes)[:_MAX_GETS],
-            extra_reads=self._lease_reads(None if is_decider else self.deciders(), after=self._leases_revision),
+            extra_reads=self._lease_reads(None if is_decider else self._followed_leases(), after=self._leases_revision),
         )
         if result.revision < known_revision:
             raise StoreReset
@@ -446,7 +448,7 @@ class StoreCache:
         if reads_all_leases:
             lease_reads = self._lease_reads(None)
         else:
-            lease_reads = self._lease_reads((self.me.node_id, *self.deciders()))
+            lease_reads = self._lease_reads((self.me.node_id, *self._followed_leases()))
         config_read = Get(key=self.keys.key(RunConfig))
         result, extra_results = yield from self._transact((), (), extra_reads=(config_read, *lease_reads))
         config_entries, *lease_entries = extra_results
@@ -527,6 +529,12 @@ class StoreCache:
         self._leases_read = () if has_all else tuple(entry_by_node)
         self.leases.observe(entry_by_node.items(), now_ms)
         self.leases.start_tracking((member.node_id for member in self.watched_members()), now_ms)
+        self.update_spared()
+
+    def update_spared(self) -> None:
+        watched = self.view.memoize("watched ids", lambda: tuple(member.node_id for member in self.watched_members()))
+        claimed = () if self.registered else (self.me.node_id,)
+        self.leases.spared = spared_nodes(self.view, self.leases, self.me, (*watched, *claimed))
 
     def declare_lost(
         self, member: Member, reason: str, quiet_ms: int | None = None, witnesses: tuple[str, ...] = ()
@@ -659,11 +667,23 @@ class StoreCache:
         return self.view.memoize("watched", self._compute_watched_members)
 
     def _compute_watched_members(self) -> tuple[Member, ...]:
-        deciders = set(self.deciders())
         others = (member for member in self.view.live_members() if member.node_id != self.me.node_id)
-        if self.me.node_id in deciders:
+        if self.decider_index() is not None:
             return tuple(others)
-        return tuple(member for member in others if member.node_id in deciders)
+        followed = set(self._followed_leases())
+        return tuple(member for member in others if member.node_id in followed)
+
+    def _followed_leases(self) -> tuple[str, ...]:
+        """Return the nodes whose leases this agent reads if it is not a decider."""
+        return self.view.memoize(("followed", self.me.incarnation, self._known_members), self._compute_followed_leases)
+
+    def _compute_followed_leases(self) -> tuple[str, ...]:
+        plan = self.view.newest_plan()
+        if plan is None or self.view.is_over or plan.slot_of(self.me.node_id, self.me.incarnation) is not None:
+            return self.deciders()
+        active = {node.node_id for node in plan.active}
+        standbys = [member.node_id for member in self.view.live_members() if member.node_id not in active]
+        return tuple(dict.fromkeys((*self.deciders(), *standbys[:NUM_DECIDERS])))
 
     def declare_silent_lost(self, member: Member, now_ms: int, witnesses: tuple[str, ...] = ()) -> StoreAttempt:
         """Declare a member lost because its lease has expired, or is late after its connections have closed."""

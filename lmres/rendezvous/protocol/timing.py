@@ -60,6 +60,7 @@ class _GenerationTimers:
         inspection_requested_ms: When each pending ``HangReport`` was requested, by node id.
         staging_ms: When the nodes could begin to stage the pending update, by the number of the request.
         update_wait_ms: When this agent first saw that the run waits for an update.
+        returned_ms: When each active node was first seen with a new incarnation.
         exiting_ms: When an active node last reported that its old workers are still releasing their memory.
     """
 
@@ -79,6 +80,7 @@ class _GenerationTimers:
     inspection_requested_ms: dict[str, int] = field(default_factory=dict)
     staging_ms: dict[int, int] = field(default_factory=dict)
     update_wait_ms: int | None = None
+    returned_ms: dict[str, int] = field(default_factory=dict)
     exiting_ms: int = 0
 
 
@@ -188,6 +190,7 @@ class DecisionTimers:
             if timed_out(since_ms, INVENTORY_TIMEOUT_MS) and cache.view.is_live(node_id, incarnation)
         )
 
+        active = [node.node_id for node in plan.active] if plan is not None else []
         return ClockObservations(
             unconfirmed=self._unconfirmed_nodes(plan),
             late=self._late_nodes(online_ms),
@@ -198,6 +201,9 @@ class DecisionTimers:
             ),
             generation_ms=generation_ms,
             wait_over=timed_out(timers.no_standby_ms, settings.join_timeout_ms),
+            waited_ms=0 if timers.no_standby_ms is None else online_ms - timers.no_standby_ms,
+            is_returning=self._is_returning(online_ms),
+            safe_step=max((each.safe_step or 0 for each in leases.vault_summaries(active)), default=0),
             pause_overdue=self._is_pause_overdue(online_ms, generation_ms, preemption_phase),
             step=self._newest_step(),
             abandoned=abandoned,
@@ -371,6 +377,15 @@ class DecisionTimers:
     def pending_inspections(self) -> Collection[str]:
         """The nodes whose requested ``HangReport`` has not arrived yet."""
         return self._timers.inspection_requested_ms.keys()
+
+    def _is_returning(self, online_ms: int) -> bool:
+        plan = self.view.newest_plan()
+        returned_ms = self._timers.returned_ms
+        for node in plan.active if plan is not None else ():
+            member = self.cache.view.member(node.node_id)
+            if member is not None and member.incarnation != node.incarnation:
+                returned_ms.setdefault(node.node_id, online_ms)
+        return any(online_ms - since_ms < self.cache.leases.timeout_ms for since_ms in returned_ms.values())
 
     def record_wait(self, wait: Wait, now_ms: int) -> bool:
         """Start or reset the timers according to what the planner is waiting for.

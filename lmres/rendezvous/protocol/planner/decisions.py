@@ -36,6 +36,9 @@ class ClockObservations:
         late: Active nodes that did not become ready in time.
         generation_ms: How long the current generation has lasted.
         wait_over: Whether the wait for a standby has timed out.
+        waited_ms: How long that wait has lasted.
+        is_returning: Whether a node that was lost in this generation has rejoined within the heartbeat timeout.
+        safe_step: The newest safe step in the leases of the active nodes.
         holdings_overdue: Members that did not report their inventory in time.
         state_overdue: Whether the wait to learn if any snapshot or checkpoint exists has timed out.
         files_overdue: Whether the search for a newer checkpoint has timed out.
@@ -61,6 +64,9 @@ class ClockObservations:
     late: frozenset[str] = frozenset()
     generation_ms: int = 0
     wait_over: bool = False
+    waited_ms: int = 0
+    is_returning: bool = False
+    safe_step: int = 0
     holdings_overdue: frozenset[str] = frozenset()
     state_overdue: bool = False
     files_overdue: bool = False

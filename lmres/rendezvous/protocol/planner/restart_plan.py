@@ -26,7 +26,7 @@ from lmres.rendezvous.protocol.planner.resume import (
     ResumePoint,
     is_from_previous_job,
 )
-from lmres.rendezvous.protocol.planner.state_waits import wait_if_state_lost
+from lmres.rendezvous.protocol.planner.state_waits import wait_for_silent_hosts, wait_if_state_lost
 from lmres.rendezvous.protocol.planner.vacancies import SlotChanges
 from lmres.system.formatting import pluralize
 
@@ -154,7 +154,8 @@ def _choose_state(draft: _Draft) -> Decision | None:
     if draft.state is not None:
         draft.newest_key = draft.state.newest_key
     has_failed = draft.case.first_fault is not None
-    return wait_if_state_lost(context, newest, draft.state, draft.steps_made, has_failed=has_failed)
+    wait = wait_if_state_lost(context, newest, draft.state, draft.steps_made, has_failed=has_failed)
+    return wait or wait_for_silent_hosts(context, newest, draft.state, draft.steps_made)
 
 
 def _accept_lost_state(draft: _Draft) -> Wait | None:

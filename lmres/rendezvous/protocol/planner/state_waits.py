@@ -3,7 +3,7 @@
 from collections.abc import Collection
 
 from lmres.errors import ExitCode
-from lmres.rendezvous.protocol.plan import Plan
+from lmres.rendezvous.protocol.plan import Plan, format_names
 from lmres.rendezvous.protocol.planner import (
     planning,
 )
@@ -78,3 +78,32 @@ def wait_if_state_lost(
     if has_failed:
         return wait_for_state(context, newest)
     return None
+
+
+def wait_for_silent_hosts(
+    context: PlannerContext, newest: Plan, state: ResumePoint | None, steps_made: int
+) -> Wait | None:
+    """Wait for hosts that may only be cut off, if the newest safe snapshot cannot be restored without them.
+
+    The wait lasts as long as repeating the lost steps would, or while such hosts return, up to ``join_timeout``.
+
+    Args:
+        context: The planner's inputs.
+        newest: The newest committed plan.
+        state: The resume point without these hosts, or None if snapshots are disabled.
+        steps_made: The number of steps that the run has completed.
+    """
+    observed = context.observed
+    if state is None or context.donors or observed.wait_over:
+        return None
+    gone = filter(None, (context.view.gone(node.node_id) for node in newest.active))
+    silent = [each for each in gone if each.how == "lost" and each.quiet_ms and not each.witnesses]
+    if not silent or state.step >= max(observed.safe_step, newest.recovery_step):
+        return None
+
+    steps_made = max(steps_made, *(each.step or 0 for each in silent))
+    step_ms = (observed.generation_ms - observed.waited_ms) / max(1, steps_made - newest.recovery_step)
+    if observed.waited_ms >= step_ms * (steps_made - state.step) and not observed.is_returning:
+        return None
+    names = format_names([each.node_id for each in silent])
+    return Wait(reason=f"waiting for {names}, without which the newest state is lost", for_standby=True, freeze=True)
