@@ -35,6 +35,11 @@ LIMITS = {
         "outputs.guard:MAX_COPY_BYTES": "largest output that is copied while a command names it",
         "outputs.appends:MAX_FILES": "newest outputs of a rank whose lengths a snapshot stores",
     },
+    "Variables in a snapshot": {
+        "adapters.variables.walk:MAX_NODES": "objects, not counting numbers, short strings and packed items",
+        "adapters.capture.packed_format:MIN_ITEMS": "length from which a list, deque or dict of plain data is packed",
+        "adapters.capture.packed_format:MAX_ROW_BYTES": "largest array or tensor in such a container",
+    },
     "Detection": {
         "scout.hangs.timeout:AUTO_MIN_MS": "short hang timeout, before it adapts to the program",
         "scout.hangs.timeout:LONG_TIMEOUT_MIN_MS": "long hang timeout, before it adapts to the program",
@@ -93,7 +98,7 @@ LIMITS = {
         "gemini.files.before_spike:NEWEST_KEPT": "latest loss spikes whose checkpoints are kept, besides the first",
         "policy.yaml_nodes:MAX_CHARS": "characters in a YAML policy",
         "adapters.bootstrap.crash:MAX_ERROR_CHARS": "characters of an exception's message that are examined",
-        "system.credentials:MIN_CHARS": "length below which a credential's value is not searched for in text",
+        "system.credentials:MIN_WORD_CHARS": "length below which a credential's value is not searched for in text",
         "rendezvous.agent.event_log:MAX_BYTES": "size at which the file of events is rotated",
         "observer.jobs:MAX_INCIDENTS": "incidents of a job that are kept beside its checkpoints",
         "observer.archive:MAX_JOBS": "jobs of a run whose incidents the commands read",

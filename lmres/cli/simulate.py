@@ -98,7 +98,7 @@ def configure(parser: argparse.ArgumentParser) -> None:
         "--link-gbps",
         default=LINK_GBPS,
         type=number_in_range(float, 0.001, 1e6, "Gb/s"),
-        help="rate of the link over which state travels, as 'lmres status' shows it, in Gb/s (default: 100)",
+        help="rate of the link over which state travels, as 'lmres status -v' shows it, in Gb/s (default: 100)",
     )
     parser.add_argument(
         "--restart-s",
@@ -180,7 +180,7 @@ def _read_bench_restart_s(path: str) -> float | None:
         report = msgspec.json.decode(Path(path).read_bytes(), type=_BenchReport)
     except OSError as error:
         raise ConfigError(f"--bench {path}: cannot be read ({error.strerror})") from error
-    except msgspec.MsgspecError as error:
+    except (msgspec.DecodeError, ValueError, RecursionError) as error:
         raise ConfigError(f"--bench {path}: expected the output of 'lmres bench --json' ({error})") from error
     return median_restart_s(
         msgspec.to_builtins(recovery) for fault in report.faults.values() for recovery in fault.agents

@@ -8,6 +8,7 @@ run. Timestamps are Unix seconds. They are computed on the run's reference clock
 import statistics
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
+from itertools import pairwise
 from typing import Literal
 
 from lmres.observer.clocks import RunClocks, clock_offset_s
@@ -23,6 +24,8 @@ from lmres.system.formatting import format_duration, pluralize
 MAX_NUMBER = 10**11
 """Upper bound for timestamps and steps. Larger values indicate a corrupted record."""
 MAX_LOSS = 1e100
+RECENT_SPANS = 9
+MIN_SPANS = 3
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -37,7 +40,7 @@ class ChartedIncident:
             failure, or until now for an open incident.
         is_open: Whether the recovery is still in progress.
         replica: In quorum mode, the interrupted replica group if there was only one.
-        cost: The duration and the lost steps, formatted for display.
+        cost: The duration, which includes the repeated steps, and their number, formatted for display.
     """
 
     name: str
@@ -147,7 +150,7 @@ def _history_on_reference_clock(snapshot: RunSnapshot, step: int | None) -> Step
 
     failures: list[tuple[float, Incident]] = []
     for incident in incidents_of_run(view):
-        failure_time = _failure_time(view, incident, clocks, now, last_activity)
+        failure_time = _failure_time(incident, clocks, now, last_activity)
         if failure_time is not None and _is_plausible(failure_time):
             failures.append((failure_time, incident))
     now = max(now, last_activity, *(time for time, _ in failures))
@@ -179,12 +182,11 @@ def _history_on_reference_clock(snapshot: RunSnapshot, step: int | None) -> Step
 
 
 def _failure_time(
-    view: StoreView, incident: Incident, clocks: Mapping[str, float | None], now: float, last_activity: float
+    incident: Incident, clocks: Mapping[str, float | None], now: float, last_activity: float
 ) -> float | None:
     """Estimate when the failure behind an incident occurred.
 
     Args:
-        view: The run's records.
         incident: The incident to place on the time axis.
         clocks: The timestamp of each node's last heartbeat, by node id.
         now: The current time according to the hosts' clocks.
@@ -202,18 +204,7 @@ def _failure_time(
             return min(last_heartbeat, last_activity)
         return min(last_heartbeat, now)
 
-    is_requested_stop = incident.action == "stop" and incident.failure_class == "none"
-    if incident.time is None or is_requested_stop:
-        return None
-
-    plan = view.get(Plan, incident.id)
-    detect_ms = 0
-    if plan is not None and plan.cause is not None:
-        detect_ms = min(max(0, plan.cause.detect_ms or 0), MAX_NUMBER)
-
-    # Prefer the failure-to-plan delay that the nodes reported, because it includes any wait for a standby.
-    delays_s = ((node.phases.get("detect_s") or 0.0) + (node.phases.get("decide_s") or 0.0) for node in incident.phases)
-    return incident.time - max(delays_s, default=detect_ms / 1000)
+    return None if incident.kind == "stop" else incident.failure_time
 
 
 def _plausible_points(points: list[ProgressPoint]) -> list[ProgressPoint]:
@@ -250,10 +241,16 @@ def _chart_incident(incident: Incident, time: float, next_time: float | None, no
     cost = format_duration(total_s)
     if incident.replica is not None:
         cost = f"replica out for {cost}"
+    elif incident.cost_s is not None:
+        cost = format_duration(min(max(0.0, incident.cost_s), MAX_NUMBER))
+    elif incident.total_s is not None:
+        cost = f"over {cost}"
     if has_stopped:
         cost = "the run was stopped"
     elif is_open:
         cost += " so far"
+    elif incident.result == "no_progress":
+        cost = "failed again before a new step"
     elif incident.total_s is None:
         cost += ", until the next incident"
     elif steps_lost is not None:
@@ -294,6 +291,20 @@ def _restart_points(view: StoreView, incident: Incident, interruption: ChartedIn
         before_restart = []
     end_time = max(plan.time, interruption.time + interruption.total_s)
     return [*before_restart, (plan.time, resume_step), (end_time, resume_step)]
+
+
+def recent_step_s(history: StepHistory) -> float | None:
+    """Estimate the duration of a step from the newest samples, or return None if there are too few.
+
+    The slowest span between two samples is left out, because it may include a setup or an evaluation.
+    """
+    samples = history.points[:-1]  # The last point is the present, at which no step has ended.
+    spans = [(end_s - start_s, last - first) for (start_s, first), (end_s, last) in pairwise(samples)]
+    recent = [(span_s, steps) for span_s, steps in spans if span_s > 0 and steps > 0][-RECENT_SPANS:]
+    if len(recent) < MIN_SPANS:
+        return None
+    recent.remove(max(recent, key=lambda span: span[0] / span[1]))
+    return sum(span_s for span_s, _ in recent) / sum(steps for _, steps in recent)
 
 
 def format_lost_steps(steps: int) -> str:

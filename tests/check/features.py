@@ -52,7 +52,7 @@ FEATURES = {
         "secrets, authentication and untrusted data",
         """*/store/secret */system/handshake */autoresume/untrusted_graph */quorum/unpickling */gemini/channel
         */rendezvous/state_dir */system/user_secret */autoresume/withheld sim/access
-        */system/credentials */system/networks */gemini/file_modes */rendezvous/run_lock""",
+        */system/credentials */system/networks */gemini/file_modes */rendezvous/*run_lock""",
     ),
     "snapshots": Feature(
         "capturing the state, the vault, and copies on other hosts",
@@ -82,6 +82,7 @@ FEATURES = {
         */autoresume/frames */autoresume/sandbox */autoresume/setup_changes */adapters/time_limits
         */autoresume/variables */adapters/verification */adapters/compatibility */autoresume/untraced_setup
         */autoresume/unfinished_saves */autoresume/transactions */autoresume/saved_state */autoresume/large_state
+        */autoresume/packing
         */adapters/scheduler_settings */autoresume/leftovers */autoresume/new_host */adapters/declared */fallback
         */autoresume/attempts */autoresume/passive_ranks */autoresume/library_objects */autoresume/moved_data
         generated/*""",

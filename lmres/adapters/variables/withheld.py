@@ -9,15 +9,16 @@ A *withheld* string is stored as a placeholder with its digest. The next process
 from __future__ import annotations
 
 import functools
-import hashlib
 import itertools
 import os
 import re
+from _blake2 import blake2b  # in FIPS mode, hashlib may have OpenSSL's version, which takes no parameters
 from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import Any
 
 from lmres.adapters.variables import loop_credentials, nodes
 from lmres.adapters.variables.nodes import MEMBER_PREFIXES, STREAM_FIELD, Graph, GraphNode, Kind, RecordList
+from lmres.system.credentials import job_credentials
 
 MAX_KEY_WORDS = 6
 _MARK = "\0withheld "
@@ -34,7 +35,7 @@ def is_withheld(value: object) -> bool:
 
 
 def placeholder_of(text: str) -> str:
-    digest = hashlib.blake2b(text.encode(errors="surrogatepass"), digest_size=16, person=b"lmres")
+    digest = blake2b(text.encode(errors="surrogatepass"), digest_size=16, person=b"lmres", usedforsecurity=False)
     return f"{_MARK}{digest.hexdigest()}\0"
 
 
@@ -78,8 +79,8 @@ def has_placeholders(graph: Graph) -> bool:
 
 
 def strings_in(graph: Graph) -> set[str]:
-    """Return the strings and bytes of a live graph, and the values of the environment variables."""
-    found = set(os.environ.values())
+    """Return the strings and bytes of a live graph, the values of the environment, and the job's credentials."""
+    found = {*os.environ.values(), *job_credentials()}
     for node in graph:
         found.update(part for part in (*node.values, *node.items, *(node.keys or ())) if type(part) is str)
         if node.kind is Kind.VALUE and node.label == "bytes":

@@ -29,6 +29,9 @@ class MetricsSink(Protocol):
 
     def add_cycle(self, outcome: CycleOutcome, inputs: CycleInputs, slot: int | None) -> None: ...
 
+    def set_reports_state(self, reports_state: bool) -> None:
+        """Say whether this agent is the one that reports the state of the run."""
+
     def close(self) -> None: ...
 
 
@@ -79,10 +82,10 @@ class HistorySink(Protocol):
         """Say whether this agent is the one that keeps the record."""
 
     def finish(self, timeout_s: float) -> None:
-        """Begin the last write. Call this before leaving the run, because the last agent deletes the run's records."""
+        """Begin the last write, and disconnect. Call this before leaving the run, whose records are then deleted."""
 
     def close(self, timeout_s: float) -> None:
-        """Wait for the last write, and shut down."""
+        """Wait for the last write."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -10,6 +10,7 @@ import pytest
 from tests.e2e.kit.cluster import wait_until
 from tests.e2e.kit.commands import lmres, value_of
 from tests.e2e.kit.corruption import corruptions
+from tests.e2e.kit.files import assert_continues
 from tests.e2e.kit.running import Run, running
 from tests.support.messages import mentions
 
@@ -69,6 +70,32 @@ def test_with_a_standby_the_wrong_replica_is_replaced(tmp_path: Path) -> None:
         plan = run.plan(3)
         assert plan["action"] == "replace" and list(plan["active"].values()) == ["s", "b"], plan
         assert plan["quarantined"] == ["a"], plan
+
+
+@pytest.mark.parametrize(
+    ("nodes", "fault"),
+    [("abc", ("--layer", "b", "--once")), ("ab", ("--flip", "parameter"))],
+    ids=["outvoted in a replay", "blamed after a repetition"],
+)
+def test_a_second_fault_without_a_standby_ends_the_run_with_a_checked_state(
+    tmp_path: Path, nodes: str, fault: tuple[str, ...]
+) -> None:
+    """The wrong layer gives all replicas the same wrong weights, which reach the files before replay finds it."""
+    durable = f"{{directory: {tmp_path / 'files'}, interval_steps: 1, keep: 100}}"
+    policy = f"{POLICY}recovery.on_no_standby: fail\ncheckpoint: {{interval_steps: 1, durable: {durable}}}\n"
+    program = (PROGRAM, "--steps", "100")
+    settings = {"nnodes": f"{len(nodes)}:{len(nodes)}", "policy": policy, "run_id": "faulty"}
+    faults = (*fault, "--at", "30", "--again", "65", "--marks", "FOLDER")
+    with running(tmp_path / "first", *program, *faults, **settings) as run:
+        run.cluster.form(*nodes)
+        assert [node.wait_exit() for node in run.cluster.nodes.values()] == [1] * len(nodes), run.logs()
+        assert run.plan(2)["action"] == "restart"
+        stop = run.cluster.all_events("plan_committed", action="stop")[0]
+        assert mentions(stop["reason"], "b is unfit", "a second time"), stop
+    with running(tmp_path / "second", *program, **settings) as run:
+        run.cluster.form(*nodes)
+        assert stop["recovery_step"] > 30
+        assert_continues(run, stop["recovery_step"])
 
 
 def test_a_state_that_is_not_finite_is_not_verified(tmp_path: Path) -> None:
@@ -137,7 +164,7 @@ def test_with_a_directory_wrong_computing_is_undone_from_the_certified_files(tmp
             return [state for state in states if state and state["certified_step"]]
 
         assert {state["buffers"] for state in wait_until("a certified step", certified)} == {2}
-        assert mentions(" ".join(lmres(run.cluster, "status").split()), "has passed replay and is kept")
+        assert mentions(" ".join(lmres(run.cluster, "status", "-v").split()), "has passed replay and is kept")
         run.kill_worker(random.Random(1))
         run.assert_bitwise()
         (found,) = corruptions(run)
@@ -178,7 +205,7 @@ def test_replay_keeps_its_own_pace_and_verifies_a_state_again_after_a_restart(tm
         run.wait_held()
         age_s = wait_until("a verified state", lambda: value_of(run.cluster, "status")["verified_age_s"])
         wait_until("a higher age", lambda: value_of(run.cluster, "status")["verified_age_s"] > age_s)
-        assert mentions(" ".join(lmres(run.cluster, "status").split()), "has passed replay and is kept", "old)")
+        assert mentions(" ".join(lmres(run.cluster, "status", "-v").split()), "has passed replay and is kept", "old)")
 
         run.kill_worker(random.Random(1))
         run.assert_bitwise()

@@ -31,13 +31,14 @@ def test_jobs_are_numbered_and_their_charts_are_joined(tmp_path):
     run = RecordedRun(str(tmp_path), None)
     status = run.view.status
     assert [each.name for each in run.incidents] == [each.name for each in status.history.interruptions]
-    assert [each.name for each in run.incidents] == ["1:2", "1:3", "2"]
+    assert [each.name for each in run.incidents] == ["1:2", "1:3", "1:4", "2"]
     assert status.history.points[0] == (100.0, 0) and status.history.points[-1][0] > 500
     assert [[point.step for point in each] for each in (status.losses.points, status.losses.abandoned)] == [
         [1, 9, 18],
         [10],
     ]
     assert (run.view.state, run.view.health) == ("unknown", "warning") and "no end" in status.reason
+    assert job_record().recorded_status.risks is None and job_record().status.risks is not None
 
 
 def test_another_writer_keeps_the_incidents_that_the_store_has_deleted(tmp_path):
@@ -57,6 +58,15 @@ def test_a_write_that_was_cut_off_hides_nothing_and_damage_is_named(tmp_path):
     history = read_history(str(tmp_path), None)
     assert [len(job.incidents) for job in history.jobs] == [1]
     assert ["damaged" in history.unreadable[0].key, "newer version" in history.unreadable[1].problem] == [True, True]
+
+
+@pytest.mark.parametrize("value", [b"[" * 200_000, b'{"a":' * 200_000, b'"\xff"'], ids=["lists", "objects", "bytes"])
+def test_a_file_that_the_parser_gives_up_on_is_named(tmp_path, value):
+    write(tmp_path, job_record("first", failures=1))
+    (path,) = files(tmp_path)
+    path.with_name("0000000200000-odd-00000001.json").write_bytes(b'{"format": 1, "run_id": ' + value + b"}")
+    history = read_history(str(tmp_path), None)
+    assert len(history.jobs) == 1 and "odd" in history.unreadable[0].key
 
 
 def test_no_credential_is_stored_and_the_files_are_private(tmp_path):
