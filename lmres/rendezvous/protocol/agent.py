@@ -299,7 +299,7 @@ class Agent:
         if self.pending_exit is None:
             self.pending_exit = self.joiner.pending_exit
 
-        yield from self.restorer.settle_if_due(inputs)
+        yield from self.restorer.settle_if_due(inputs, self.settings.join_timeout_ms)
         if self.restorer.is_settling:
             self.reason = "a new store has answered; waiting for the run's other agents to join it"
         else:

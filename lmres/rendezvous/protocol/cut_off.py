@@ -56,6 +56,14 @@ def _intact_group(view: StoreView, me: Member) -> frozenset[str]:
     return frozenset(() if is_member else (node.node_id for node in plan.active))
 
 
+def is_group_absent(view: StoreView) -> bool:
+    """Return whether a new store has seen no host of a group that may be training without it."""
+    plan = view.newest_plan()
+    if plan is None or view.is_over or not may_train_alone(view):
+        return False
+    return not any(view.member(node.node_id) for node in plan.active)
+
+
 def describe_wait(leases: LeaseTable) -> str:
     names = format_names(sorted(leases.spared))
     return f"no training host is heard ({names}); waiting for them, because they may be training without the store"

@@ -16,14 +16,15 @@ which would restart the agents of any other run there. So nothing is written bef
 
 No plan is made and no group forms until the restoration is *settled*: all earlier members have registered, or a
 heartbeat timeout has passed. Until then a missing node may only be slow, and may know a newer plan. If the replaced run
-had a plan, the timeout always applies, so that its workers are gone.
+had a plan, the timeout always applies, so that its workers are gone. It begins only when a host of a group that may
+train without the store has registered (``cut_off.py``).
 """
 
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
 
 from lmres.errors import RunSuperseded, StoreReplaced
-from lmres.rendezvous.protocol import records
+from lmres.rendezvous.protocol import cut_off, records
 from lmres.rendezvous.protocol.control_cycle import CycleInputs, StoreAttempt, StoreRequests
 from lmres.rendezvous.protocol.joining import describe_config_mismatch
 from lmres.rendezvous.protocol.leases import LeaseTable
@@ -71,6 +72,7 @@ class RunRestorer:
     _was_registered: bool = False
     _step: int = 0
     _unsettled_ms: int | None = None
+    _unheard_ms: int = 0
 
     def on_store_replaced(self) -> None:
         """Keep the records of the old store. If the next store is replaced too before that is done, keep the first."""
@@ -97,7 +99,7 @@ class RunRestorer:
         restoration = self.cache.view.get(Restoration)
         return restoration is not None and not restoration.is_settled
 
-    def settle_if_due(self, inputs: CycleInputs) -> StoreRequests:
+    def settle_if_due(self, inputs: CycleInputs, join_timeout_ms: int) -> StoreRequests:
         """As a decider, end the wait for the surviving agents. A preemption leaves no time for it."""
         cache = self.cache
         restoration = cache.view.get(Restoration)
@@ -105,8 +107,12 @@ class RunRestorer:
             return
         online_ms = cache.leases.online_ms(inputs.now_ms)
         if self._unsettled_ms is None:
-            self._unsettled_ms = online_ms
-        is_overdue = online_ms - self._unsettled_ms >= cache.leases.timeout_ms
+            self._unsettled_ms = self._unheard_ms = online_ms
+        if cut_off.is_group_absent(cache.view) and inputs.notice is None:
+            self._unheard_ms = online_ms
+            if (waited_ms := online_ms - self._unsettled_ms) >= join_timeout_ms:
+                yield from cache.compare_and_set(cut_off.give_up(cache.view, waited_ms))
+        is_overdue = online_ms - self._unheard_ms >= cache.leases.timeout_ms
         is_complete = inputs.notice is not None or all(map(cache.view.member, restoration.node_ids))
         if is_overdue or (is_complete and not restoration.replaces_workers):
             yield from cache.compare_and_set(replace(restoration, is_settled=True, node_ids=()))

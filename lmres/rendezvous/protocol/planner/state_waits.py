@@ -98,7 +98,7 @@ def wait_for_silent_hosts(
         return None
     gone = filter(None, (context.view.gone(node.node_id) for node in newest.active))
     silent = [each for each in gone if each.how == "lost" and each.quiet_ms and not each.witnesses]
-    if not silent or state.step >= max(observed.safe_step, newest.recovery_step):
+    if not silent or (state.step >= max(observed.safe_step, newest.recovery_step) and not state.is_lost):
         return None
 
     steps_made = max(steps_made, *(each.step or 0 for each in silent))
