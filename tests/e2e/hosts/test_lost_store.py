@@ -155,6 +155,34 @@ def test_a_cut_off_store_with_enough_standbys_leaves_one_group(tmp_path):
         site.finish(list(jobs.values()), ranks=1)
 
 
+WAITING = "no training host is heard"
+
+
+def test_a_store_that_returns_restarts_no_worker(tmp_path):
+    line = command(options="--policy policy.yaml")
+    with separate_hosts(tmp_path, files=QUICK) as site:
+        story, jobs = start(site, line)
+        assert story.standby() == "host0"
+        jobs["host0"].host.disconnect()
+        jobs["host0"].wait_for(WAITING)
+        jobs["host0"].host.reconnect()
+        for name in HOSTS[1:]:
+            jobs[name].wait_for("the store is responding again")
+            jobs[name].wait_step(jobs[name].steps()[-1] + 100)
+            assert_never_restarted(jobs[name])
+        assert not jobs["host0"].steps()
+        site.finish(list(jobs.values()))
+
+
+def test_the_standby_beside_the_store_learns_that_the_training_has_ended_during_the_cut(tmp_path):
+    with separate_hosts(tmp_path, files=QUICK) as site:
+        _, jobs = start(site, f"{command(options='--policy policy.yaml')} --steps=300")
+        jobs["host0"].host.disconnect()
+        site.wait("the end", lambda: any(job.find("to tell the agents beside the store") for job in jobs.values()))
+        jobs["host0"].host.reconnect()
+        assert [job.wait_exit() for job in jobs.values()] == [0, 0, 0]
+
+
 def test_a_private_run_moves_only_to_a_store_that_proves_the_users_secret(tmp_path):
     """The first host that answers to the store's name lacks the shared directory, as a stranger would."""
     line = command(options=f"--id run --policy policy.yaml --checkpoints {SHARED}/ck")
