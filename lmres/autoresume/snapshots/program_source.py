@@ -53,6 +53,8 @@ class ProgramSource(SnapshotSource):
         self._handlers = handlers
 
     def prepare_capture(self) -> None:
+        self._contents.sources.prepare_capture()
+        self._contents.passes.captured_step = self._engine.steps
         if not self._engine.captures_at_forward:
             self._engine.stop_at_head(None)
             return
