@@ -24,6 +24,7 @@ from tests.sim import faults
 from tests.sim.oracle import Invariant, Oracle
 from tests.sim.process import Process, Workers
 from tests.sim.scenario import Scenario, scenario_of
+from tests.sim.states import Vault
 from tests.sim.world import World
 
 STORE_HOST = "n0"
@@ -135,7 +136,8 @@ class StoreProcess(Process):
         super()._start(generation, slot)
 
     def _prepare(self, workers: Workers, plan: Plan) -> None:
-        self._name_run()  # the vault belongs to the run
+        for process in self.world.living():  # the vaults belong to the run
+            process._name_run()
         super()._prepare(workers, plan)
 
     # -- during an outage ----------------------------------------------------------------------------------------------
@@ -359,12 +361,18 @@ class StoreWorld(World):
         if not victims or self.program.step > self.scenario.total_steps - 20:
             return
         self.log(f"FAULT {node_id} loses power")
+        holders = [self.states.vault(process) for process in self.living() if process.is_running]
+        if len(holders) == 1 and holders[0] is self.states.vault(victims[0]) and not self._has_copy(holders[0]):
+            self.is_survivable = False  # a simulated vault keeps the peers that it had at the plan
         victims[0].exit_code = -9
         self.lose(victims[0])
         if node_id == STORE_HOST:
             self.store_id = None
         if returns_after_ms is not None:
             self.after(returns_after_ms, lambda: self.oracle.trained or self.launch(node_id))
+
+    def _has_copy(self, vault: Vault) -> bool:
+        return any(self.states.vault(process) in vault.peers for process in self.living())
 
     def partition(self) -> None:
         """Cut off the store's host, alone, with the standbys or with any hosts; or only block the way to the store."""
