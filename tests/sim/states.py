@@ -227,7 +227,7 @@ class Vault:
             return
         seen = frozenset(i.key for r, i in self.snapshots() if r == self.rank)
         whole = frozenset(k for k in seen if all((p.name, k) in self.held for p in self.peers if p.alive))
-        pending = [k.step - 1 for k in seen - whole if not self.verdict.is_reusable(k)]
+        pending = [k.step - 1 for k in seen - whole - {self.verdict.safe} if not self.verdict.is_reusable(k)]
         report = VaultReport(
             node_id=self.name,
             complete=whole,
