@@ -61,7 +61,7 @@ def mean_of_ranks(number):
 """
 _MIXTURE = '$mixture = {}\nreport(f"epoch {{epoch}} mixture {{$mixture:.9f}}")'
 _SKIP_BATCHES = "for _ in range($step):\n    next($stream)"
-_STOP_CONDITIONS = {"deadline": "time.time() > $deadline", "stop_file": 'os.path.exists("STOP")'}
+_STOP_CONDITIONS = {"deadline": "(time.time() > $deadline and $step > 2)", "stop_file": 'os.path.exists("STOP")'}
 
 
 def _lines(*blocks: str) -> str:
