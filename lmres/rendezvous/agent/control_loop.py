@@ -619,8 +619,9 @@ class ControlLoop:
             return
 
         self._is_storeless = False
-        if outcome.status in ("active", "joining"):
-            self._was_unheard = outcome.status == "joining"
+        gone = agent.view.gone(agent.me.node_id)
+        self._was_unheard |= gone is not None and gone.how == "lost"
+        self._was_unheard &= outcome.status != "active"
         if agent.restorer.joined_id and self._reporter.is_first_time(agent.restorer.joined_id):
             self._code.on_store_replaced(must_publish=agent.cache.decider_index() in range(NUM_DECIDERS))
             self._readiness.on_store_replaced()

@@ -174,6 +174,25 @@ def test_a_store_that_returns_restarts_no_worker(tmp_path):
         site.finish(list(jobs.values()))
 
 
+def test_hosts_that_are_started_beside_a_store_that_is_cut_off_do_not_train(tmp_path):
+    line = command(options=f"--id run --policy policy.yaml --checkpoints {SHARED}/ck")  # they have the secret
+    with separate_hosts(tmp_path, files=QUICK, is_shared=True) as site:
+        story, jobs = start(site, line)
+        apart = [jobs["host0"].host, story.add("host3"), story.add("host4")]
+        moves = (f"link set {host._port('eth0')} master apart" for host in apart)
+        site.configure_switch("link add apart type bridge", "link set apart up", *moves)
+        newcomers = [host.run(line) for host in apart[1:]]
+        for job in newcomers:
+            job.wait_for(WAITING)
+        jobs["host1"].wait_step(jobs["host1"].steps()[-1] + 100)
+        for host in apart:
+            host.reconnect()
+        assert [job.wait_exit() for job in newcomers] == [64, 64]  # the run is full
+        assert not any(job.steps() for job in (jobs["host0"], *newcomers))
+        assert_never_restarted(jobs["host1"])
+        site.finish(list(jobs.values()))
+
+
 def test_the_standby_beside_the_store_learns_that_the_training_has_ended_during_the_cut(tmp_path):
     with separate_hosts(tmp_path, files=QUICK) as site:
         _, jobs = start(site, f"{command(options='--policy policy.yaml')} --steps=300")

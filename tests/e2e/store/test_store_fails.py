@@ -35,6 +35,22 @@ def test_a_store_frozen_for_20_seconds_is_forgiven(tmp_path: Path) -> None:
         assert s.process.poll() is None
 
 
+def test_hosts_that_return_after_the_run_has_ended_write_their_newer_state(tmp_path: Path) -> None:
+    durable = f"durable: {{directory: {tmp_path / 'files'}}}"
+    policy = f"heartbeat.timeout_s: 3\nrecovery.on_no_standby: fail\ncheckpoint: {{interval_steps: 1, {durable}}}\n"
+    with running(tmp_path / "run", "cycle.py", nnodes="3:3", policy=policy, env={"STEP_S": "0.2"}) as run:
+        first, *silent = run.cluster.form("a", "b", "c")
+        run.wait_step(8)
+        for node in silent:
+            node.signal(signal.SIGSTOP)
+        first.wait_event("plan_committed", action="stop")
+        for node in silent:
+            node.signal(signal.SIGCONT)
+        assert all(node.wait_exit(60) for node in silent)
+        copies = scan(tmp_path / "files", run.cluster.run_id).copies
+        assert max((key.step for key in complete_checkpoints(copies)), default=0) >= 5, run.logs()
+
+
 def test_a_store_frozen_for_good_ends_every_agent_with_75_after_a_failure(tmp_path: Path) -> None:
     conf = {"read_timeout": "6"}
     with cluster(tmp_path, env={"STEPS": "3000"}) as c:
