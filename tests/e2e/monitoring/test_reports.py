@@ -57,7 +57,8 @@ def test_the_level_and_the_lost_steps_come_from_the_workers(tmp_path: Path, prog
 
 
 def test_attempts_that_fail_are_no_recoveries_and_hide_no_lost_steps(tmp_path: Path) -> None:
-    env, policy = {"HOLD_AT": "14", "PLANT": "restore:raises"}, "checkpoint.interval_steps: 4\nrecovery.accept: any"
+    env = {"HOLD_AT": "14", "PLANT": "restore:raises"}
+    policy = "checkpoint: {interval_steps: 4}\nrecovery: {accept: any}\n"
     with running(tmp_path, "faulty.py", "--own", "FOLDER/own.pt", nnodes="2:2", env=env, policy=policy) as run:
         nodes, _ = killed_at_the_hold(run)
         run.assert_bitwise()
