@@ -53,6 +53,7 @@ class SourceTracker:
         self.needs_scan = True
         """Whether a source may have been created since the last call of ``watch``."""
         self._engine = engine
+        self._last_skipped = 0
         self.counted: weakref.WeakValueDictionary[int, CountedSource] = weakref.WeakValueDictionary()
 
     def on_new_epoch(self) -> None:
@@ -190,6 +191,23 @@ class SourceTracker:
         is_estimate = (is_moved or counted is None) and items_per_step != round(items_per_step)
         return count, is_estimate
 
+    def repeat_warmup_items(
+        self, source: object, saved: SourceCount, count: int, feeds: Collection[tuple[object, SourceCount]]
+    ) -> None:
+        """Keep a new iterator from taking its feed too far, because a warm-up has read that through an earlier one.
+
+        Args:
+            source: The live iterator, such as an ``islice``.
+            saved: Its captured counters.
+            count: The number of its items that are about to be discarded.
+            feeds: The live sources that it reads, with their counters. Only one that has kept pace with it counts.
+        """
+        for feed, saved_feed in () if self.is_counted(source) else feeds:
+            counted = self.counted.get(id(feed))
+            if counted is not None and saved_feed.since + saved_feed.taken == saved.since + saved.taken:
+                counted.repeats = max(0, min(counted.taken, count - (saved_feed.taken - counted.taken)))
+                return
+
     def seems_moved(self, source: object, saved: SourceCount, user_checkpoint_step: int) -> bool:
         """Return whether the setup may have advanced a source to the user checkpoint, because it begins otherwise."""
         counted = self.counted.get(id(source))
@@ -197,9 +215,9 @@ class SourceTracker:
         return user_checkpoint_step > saved.since and not (has_same_start or saved.is_for_evaluation)
 
     def has_other_last_item(self, source: object, saved: SourceCount) -> bool:
-        """Return whether a source that has been reread has not just delivered the captured item, if that is known."""
+        """Return whether a source is not known to have delivered the captured last item. Call after ``skip_items``."""
         counted = self.counted.get(id(source))
-        return counted is not None and saved.last_item not in (0, counted.last_item)
+        return saved.last_item not in (0, self._last_skipped if counted is None else counted.last_item)
 
     def is_counted(self, source: object) -> bool:
         return id(source) in self.counted
@@ -263,14 +281,10 @@ class SourceTracker:
                     f"lmres: {name} is not seekable; rereading it to restore its position: item {number} of {count}"
                 )
 
+        self._last_skipped = _hash_item(recent_items[-1]) if saved.last_item and recent_items else 0
         if saved.waiting and not _await_items(source, saved.waiting, report_progress) and not saved.taken:
             return "", Finding("queue_not_refilled", (name,))
-        if (
-            saved.is_for_evaluation
-            and saved.last_item
-            and recent_items
-            and _hash_item(recent_items[-1]) != saved.last_item
-        ):
+        if saved.is_for_evaluation and recent_items and self._last_skipped != saved.last_item:
             return "", Finding("random_evaluation", (name,))
         if rng_before != rng.pack(rng.get_rng()):
             return "", Finding("source_uses_global_rng", (name,))
@@ -313,6 +327,7 @@ class SourceTracker:
                 counted.feeds = [self.counted[key] for key in iterator_ids if key in self.counted]
 
             saved = saved_counts.get(source_id, unknown)
+            counted.repeats = 0
             counted.since = saved.since
             counted.taken = saved.taken
             counted.at_forward = saved.at_forward
