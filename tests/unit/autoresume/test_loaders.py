@@ -55,7 +55,9 @@ def fixture_passes(monkeypatch: pytest.MonkeyPatch) -> LoaderTracker:
         monkeypatch.setattr(base, name, getattr(base, name))  # so that the patch is undone
     monkeypatch.setattr(views, "SPECIAL", dict(views.SPECIAL))
     monkeypatch.setattr(views, "_viewers", {})
-    engine: Any = SimpleNamespace(is_protected=True, ours=contextlib.nullcontext(), phase="live", resume_step=0, steps=0)
+    engine: Any = SimpleNamespace(
+        is_protected=True, ours=contextlib.nullcontext(), phase="live", resume_step=0, steps=0
+    )
     return LoaderTracker(engine)
 
 
