@@ -362,9 +362,7 @@ MUTANTS: dict[str, Patch] = {
     # an agent that was declared lost does not stop its workers
     "lost_agent_keeps_workers": _replaced(Agent, "_build_outcome", _lost_keep_working),
     # an agent that was declared lost returns with the same incarnation
-    "same_incarnation_again": lambda: mock.patch(
-        "lmres.rendezvous.protocol.joining.replace", lambda me, incarnation: me
-    ),
+    "same_incarnation_again": lambda: mock.patch("lmres.rendezvous.protocol.joining.replace", lambda me, **_: me),
     # an agent follows a plan before its commit
     "acts_on_own_proposal": _replaced(Decider, "_schedule_commit", _act_on_proposal),
     # two agents have one name
