@@ -275,9 +275,10 @@ class PartitionLosesNothing(Invariant):
 
     def trains(self, plan: Plan, group: dict[int, tuple[Process, Workers]]) -> None:
         theme = self.world.scenario.theme
-        if theme == "store cut off" and plan.generation > 1:
+        is_only_group = self.world.scenario.max_nodes < 2 * len(plan.active)
+        if theme == "store cut off" and is_only_group and plan.generation > 1:
             self.fail(f"healthy_group_trains_on: {plan.plan_id} has restarted the workers: {plan.reason}")
-        if theme == "late hosts" and plan.recovery_step < self._safe_step:
+        if theme in NETWORK_THEMES and plan.recovery_step < self._safe_step:
             self.fail(f"live_state_is_kept: {plan.plan_id} begins at {plan.recovery_step}, not at {self._safe_step}")
 
     def ends(self, process: Process, end: AgentExit) -> None:
@@ -398,8 +399,11 @@ class StoreWorld(World):
         training = sorted(process.node_id for process in self.living() if process.is_running)
         self.sides = dict.fromkeys(training, 1)
         self.log(f"FAULT {training} are cut off from the store")
-        length_ms = chance.randint(timeout_ms // 2, 5 * timeout_ms)
-        if chance.random() < 0.4:
+        is_only_group = self.scenario.max_nodes < 2 * len(
+            training
+        )  # any other is awaited only as long as it has trained
+        length_ms = chance.randint(timeout_ms // 2, 5 * timeout_ms if is_only_group else timeout_ms + 8_000)
+        if is_only_group and chance.random() < 0.4:
             for number, node_id in enumerate(training):
                 name = chance.choice((node_id, f"new{number}"))
                 self.after(chance.randint(0, length_ms), lambda name=name, at=number: self.launch(name, f"other{at}"))

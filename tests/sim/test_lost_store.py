@@ -36,10 +36,10 @@ def _confirmed_for_all(group, now_ms, merge=StorelessGroup._merge_subtree):
 
 PLANTED = {
     "silent_hosts_confirm": (StorelessGroup, "_merge_subtree", _confirmed_for_all, "old_workers_are_fenced", 44),
-    "any_group_trains_alone": (agent, "may_train_alone", lambda *_: True, "one_group_trains", 0),
+    "any_group_is_the_only_one": (agent, "is_only_possible_group", lambda *_: True, "one_group_trains", 0),
     "nobody_is_spared": (store_cache, "spared_nodes", lambda *_: frozenset(), "", 0),
     "no_wait_for_silent_hosts": (restart_plan, "wait_for_silent_hosts", lambda *_: None, "live_state_is_kept", 54),
-    "no_group_trains_alone": (agent, "may_train_alone", lambda *_: False, "state_outlives_store", 6),
+    "no_group_is_the_only_one": (agent, "is_only_possible_group", lambda *_: False, "state_outlives_store", 6),
 }
 """What is patched, the invariant that must find it, and the seed that found the bug when this was written."""
 

@@ -45,7 +45,7 @@ from lmres.rendezvous.protocol.records import (
 from lmres.rendezvous.protocol.removal import RecordPruner
 from lmres.rendezvous.protocol.restoration import RunRestorer
 from lmres.rendezvous.protocol.store_cache import RegistrationLost, StoreCache, StoreReset
-from lmres.rendezvous.protocol.storeless import StorelessGroup, may_train_alone
+from lmres.rendezvous.protocol.storeless import StorelessGroup, is_only_possible_group
 from lmres.rendezvous.protocol.view import StoredRecord, StoreView
 from lmres.scout.failures import failure_traits
 from lmres.scout.health.pairs import PairCheck
@@ -264,7 +264,7 @@ class Agent:
             group = StorelessGroup(plan, self.me.incarnation, self.cache.leases.timeout_ms)
         if not self.restorer.is_settling:
             is_fenced = self.settings.quorum is None
-            group.is_only_group = is_fenced and may_train_alone(self.view)
+            group.is_only_group = is_fenced and is_only_possible_group(self.view, self.settings.recovery)
         group.parent = self.view.member(group.parent_id or "") or group.parent
         self.storeless = group
         return True

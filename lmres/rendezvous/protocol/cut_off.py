@@ -17,7 +17,6 @@ from lmres.rendezvous.protocol.leases import LeaseTable
 from lmres.rendezvous.protocol.peer_loss import disconnected_nodes
 from lmres.rendezvous.protocol.plan import format_names
 from lmres.rendezvous.protocol.records import Finished, Member, Restoration
-from lmres.rendezvous.protocol.storeless import may_train_alone
 from lmres.rendezvous.protocol.view import StoreView
 
 
@@ -46,9 +45,15 @@ def spared_nodes(view: StoreView, leases: LeaseTable, me: Member, watched: tuple
     return spared if is_same_job else frozenset()
 
 
+def _may_train_alone(view: StoreView) -> bool:
+    """Return whether ``is_only_possible_group`` may hold in the view of the group's own hosts."""
+    plan = view.newest_plan()
+    return view.config is not None and plan is not None and view.config.max_nodes < 2 * len(plan.active)
+
+
 def _intact_group(view: StoreView, me: Member) -> frozenset[str]:
     plan = view.newest_plan()
-    if plan is None or view.is_over or not may_train_alone(view):
+    if plan is None or view.is_over or not _may_train_alone(view):
         return frozenset()
     if not all(view.is_live(node.node_id, node.incarnation) for node in plan.active):
         return frozenset()
@@ -59,7 +64,7 @@ def _intact_group(view: StoreView, me: Member) -> frozenset[str]:
 def is_group_absent(view: StoreView) -> bool:
     """Return whether a new store has seen no host of a group that may be training without it."""
     plan = view.newest_plan()
-    if plan is None or view.is_over or not may_train_alone(view):
+    if plan is None or view.is_over or not _may_train_alone(view):
         return False
     return not any(view.member(node.node_id) for node in plan.active)
 

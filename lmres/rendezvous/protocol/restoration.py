@@ -112,6 +112,7 @@ class RunRestorer:
             self._unheard_ms = online_ms
             if (waited_ms := online_ms - self._unsettled_ms) >= join_timeout_ms:
                 yield from cache.compare_and_set(cut_off.give_up(cache.view, waited_ms))
+            return
         is_overdue = online_ms - self._unheard_ms >= cache.leases.timeout_ms
         is_complete = inputs.notice is not None or all(map(cache.view.member, restoration.node_ids))
         if is_overdue or (is_complete and not restoration.replaces_workers):

@@ -6,8 +6,9 @@ of its subtree to its parent, and gets that of the whole group in reply. A stand
 1. An agent *confirms* its workers while they are sound and the store has been silent for a while. The group was
    *complete* at a time if each of its agents has confirmed its workers since. Times travel as ages, so no clocks are
    compared.
-2. That time counts like a heartbeat for the agent's ``LeaseFence`` (``may_train_alone``). The other agents do not
-   replace such a group (``cut_off.py``), so a second group needs an agent of this one.
+2. That time counts like a heartbeat for the agent's ``LeaseFence``, but only if the other hosts of the run are too few
+   to form a group (``is_only_possible_group``). Further hosts cannot join in its place (``cut_off.py``), so a second
+   group needs an agent of this one.
 3. A confirmation is a promise: for a heartbeat timeout, the agent joins no group that lacks a host of this one. By then
    every agent that has relied on the confirmation has stopped its workers.
 4. The run has succeeded once the root knows that the workers of all hosts have.
@@ -19,7 +20,9 @@ import zlib
 from dataclasses import dataclass, field, replace
 
 from lmres.errors import ExitCode
+from lmres.policy.schema import Recovery
 from lmres.rendezvous.protocol.plan import Plan
+from lmres.rendezvous.protocol.planner import elastic
 from lmres.rendezvous.protocol.records import Finished, Member
 from lmres.rendezvous.protocol.view import StoreView
 from lmres.system.formatting import pluralize
@@ -62,10 +65,17 @@ class GroupReport:
     state: GroupState
 
 
-def may_train_alone(view: StoreView) -> bool:
-    """Return whether the group trains on without the store. A single host does not if a standby could replace it."""
+def is_only_possible_group(view: StoreView, policy: Recovery) -> bool:
+    """Return whether the hosts without a slot in the newest plan are too few to train by themselves."""
+    config = view.config
     plan = view.newest_plan()
-    return view.config is not None and plan is not None and (len(plan.active) > 1 or view.config.max_nodes == 1)
+    if config is None or plan is None:
+        return False
+    # Quarantined nodes do not count toward the maximum.
+    others = max(config.max_nodes, len(view.live_members())) - len(plan.active)
+    if policy.on_no_standby == "shrink":
+        return not elastic.may_shrink_to(config, others)
+    return others < min(len(plan.active), elastic.nodes_needed(config))
 
 
 @dataclass(slots=True)
@@ -76,7 +86,7 @@ class StorelessGroup:
         plan: The plan of the whole run.
         incarnation: This agent.
         timeout_ms: The heartbeat timeout.
-        is_only_group: The result of ``may_train_alone`` for the plan.
+        is_only_group: The result of ``is_only_possible_group`` for the plan.
         has_slot: Whether this agent is part of the group.
         parent_id: The node to report to, or None for the root.
         parent: Its registration, if that is known.

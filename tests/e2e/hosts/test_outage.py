@@ -21,7 +21,7 @@ def launch(site, kind, arguments=""):
         hosts = [site.add(f"host{index}") for index in range(3)]
         endpoint = ";".join(f"{host.name}:29400" for host in hosts)
         rendezvous = f"--rdzv-backend=lm_resiliency --rdzv-endpoint='{endpoint}' --rdzv-id=run --rdzv-conf={ETCD}"
-        return [host.run(f"torchrun --nnodes=3 {rendezvous} train.py {arguments}") for host in hosts]
+        return [host.run(f"torchrun --nnodes=3 --max-restarts=1 {rendezvous} train.py {arguments}") for host in hosts]
     hosts = [site.add(f"host{index}") for index in range(2)]
     line = "lmres run --policy policy.yaml -- torchrun --nnodes=2 --node-rank={} --master-addr=host0 train.py {}"
     return [host.run(line.format(rank, arguments)) for rank, host in enumerate(hosts)]

@@ -98,7 +98,8 @@ def wait_for_silent_hosts(
         return None
     gone = filter(None, (context.view.gone(node.node_id) for node in newest.active))
     silent = [each for each in gone if each.how == "lost" and each.quiet_ms and not each.witnesses]
-    if not silent or (state.step >= max(observed.safe_step, newest.recovery_step) and not state.is_lost):
+    is_older = state.is_lost or state.step < max(observed.safe_step, newest.recovery_step)
+    if not silent or not (is_older or len(silent) == len(newest.active) > 1):  # then no lease has the safe step
         return None
 
     steps_made = max(steps_made, *(each.step or 0 for each in silent))
