@@ -3,6 +3,7 @@
 import json
 import subprocess
 import sys
+import time
 from pathlib import Path
 
 import pytest
@@ -91,6 +92,7 @@ def test_lmres_run_puts_the_store_on_the_last_host_of_the_job(tmp_path: Path) ->
         first, last = agents.nodes.values()
         first.wait_event("generation_started")
         last.wait_event("agent_parked")
+        time.sleep(3)  # no event says that the standby has connected to its neighbour, and so would see it die
         net.kill(first.name)
         wait_until("the last host takes over", lambda: printed_at(last, 2))
 
