@@ -129,13 +129,17 @@ def test_the_newest_of_numbered_folders_must_have_everything(tmp_path):
         ({"reason": ""}, "did not say why"),
         ({"log": LINES[0]}, "did not say that its state is in saved"),
         ({"log": f"{LINES[0].replace('0.5', '0.6')}\nthe state is in saved"}, "a step that is not in the clean run"),
-        ({"lost_files": ["out/model.pt"]}, "out/model.pt: missing"),
+        (
+            {"lost_files": ["out/model.pt"], "saved": (10, Path("saved")), "log": "it is in saved"},
+            "out/model.pt: missing",
+        ),
     ],
 )
 def test_a_stop_needs_its_state_its_reason_and_its_files(clean, planted, expected):
     log = f"{LINES[0]}\n{LINES[2].replace('0.4', '0.9')}\nthe state is in saved"  # step 2 was discarded
     stop = {"log": log, "saved": (1, Path("saved")), "reason": "the state is incomplete", "lost_files": ["out/a.tmp"]}
     assert oracle.problems_of_stop(clean, **stop) == []
+    assert oracle.problems_of_stop(clean, **(stop | {"lost_files": ["out/model.pt"]})) == []  # a lost step began it
     (found,) = oracle.problems_of_stop(clean, **(stop | planted))
     assert expected in found
 

@@ -107,7 +107,8 @@ class RunRestorer:
             return
         online_ms = cache.leases.online_ms(inputs.now_ms)
         if self._unsettled_ms is None:
-            self._unsettled_ms = self._unheard_ms = online_ms
+            self._unsettled_ms = online_ms
+            self._unheard_ms = online_ms
         if cut_off.is_group_absent(cache.view) and inputs.notice is None:
             self._unheard_ms = online_ms
             if (waited_ms := online_ms - self._unsettled_ms) >= join_timeout_ms:
