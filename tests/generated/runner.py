@@ -12,6 +12,7 @@ import itertools
 import json
 import math
 import os
+import re
 import random
 import socket
 import subprocess
@@ -45,6 +46,7 @@ from tests.generated.case import (
 )
 from tests.generated.choices import Origin, Program
 
+_BACKED_UP = re.compile(r"out\.old/(config\.json|source\.txt): not in the clean run")
 JOB_TIMEOUT_S = 150
 STRUCK = "own fault in the generations"
 _MODULES = {"python": [], "lmres": ["-m", "lmres.cli.main"], "torchrun": AGENT}
@@ -193,6 +195,8 @@ class Runner:
             return "invalid", [f"the fault did not occur: {run.log[-1000:]}"]
         if 0 in codes and all(code <= 0 for code in codes):  # a lost host has a negative code
             found = oracle.differences(clean, run)
+            if program["files"] == "cache":  # a job with other arguments may back up what the earlier setup has written
+                found = [each for each in found if not _BACKED_UP.fullmatch(each)]
             if not found and program["second_fault"] != "none" and len(markers) < 2:
                 return "invalid", [f"the second fault did not occur: {run.log[-1000:]}"]
             return ("different", found) if found else ("equal", [])
