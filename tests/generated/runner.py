@@ -12,8 +12,8 @@ import itertools
 import json
 import math
 import os
-import re
 import random
+import re
 import socket
 import subprocess
 import sys
