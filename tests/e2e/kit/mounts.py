@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.e2e.kit.cluster import wait_until
 from tests.e2e.kit.separate_hosts import SHARED, Host
 
 NETWORK_DISK = "/mnt/project"
@@ -25,11 +26,13 @@ def mounted(source: Path, target: Path, *options: str) -> Iterator[None]:
     _require_fuse()
     for folder in (source, target):
         folder.mkdir(exist_ok=True)
-    subprocess.run(["bindfs", *options, source, target], check=True, timeout=30)
-    try:
-        yield
-    finally:
-        subprocess.run(["umount", "--lazy", target], check=True, timeout=30)
+    with subprocess.Popen(["bindfs", "-f", *options, source, target]) as server:
+        try:
+            wait_until("the mount", target.is_mount, 30)
+            yield
+        finally:
+            subprocess.run(["umount", "--lazy", target], check=False, timeout=30)
+            server.kill()  # the mount namespace of another test's host may have a copy of the mount
 
 
 def mount_network_disk(host: Host, options: str) -> None:
