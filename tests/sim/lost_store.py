@@ -305,6 +305,7 @@ class StoreWorld(World):
         for part in (self.cluster, self.links, self.hangs, self.findings):
             part.on = False
         self.states.on = True
+        self.states.may_stall = False
         self.states.durable_interval = None
         self.program.flaw = ""
         self.program.resizing = "works"

@@ -227,7 +227,8 @@ class Vault:
             return
         seen = frozenset(i.key for r, i in self.snapshots() if r == self.rank)
         whole = frozenset(k for k in seen if all((p.name, k) in self.held for p in self.peers if p.alive))
-        pending = [k.step - 1 for k in seen - whole - {self.verdict.safe} if not self.verdict.is_reusable(k)]
+        unsettled = seen - whole if self.states.may_stall else seen - whole - {self.verdict.safe}
+        pending = [k.step - 1 for k in unsettled if not self.verdict.is_reusable(k)]
         report = VaultReport(
             node_id=self.name,
             complete=whole,
@@ -305,6 +306,8 @@ class States:
     certified: set[SnapshotKey] = field(default_factory=set)
     disk: random.Random = field(default_factory=random.Random)
     newest_safe: tuple[SnapshotKey, dict[int, tuple[Vault, ...]]] | None = None
+    may_stall: bool = True
+    """Whether snapshots may stop becoming safe after a restore, which leaves the replicas' newest states far apart."""
 
     @staticmethod
     def of(world: World) -> States:
