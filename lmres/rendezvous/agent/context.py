@@ -9,6 +9,7 @@ from typing import Protocol
 
 from lmres.policy.schema import Policy
 from lmres.rendezvous.agent.event_log import EventLog
+from lmres.rendezvous.agent.recovery_cost import RecoveryCost
 from lmres.rendezvous.agent.set_aside import Launch
 from lmres.rendezvous.protocol.agent import Agent
 from lmres.rendezvous.protocol.control_cycle import CycleInputs, CycleOutcome
@@ -125,6 +126,7 @@ class AgentContext:
         check_identity: Whether workers refuse this run id's checkpoints if the program sets up a different training.
         launch: Describes the agent's command and the scheduler's job.
         start_time_s: When this agent started, in Unix seconds.
+        recovery_cost: What a recovery costs in this run.
     """
 
     run_id: str
@@ -143,6 +145,7 @@ class AgentContext:
     check_identity: bool = False
     launch: Launch = field(default_factory=Launch)
     start_time_s: float = field(default_factory=time.time)
+    recovery_cost: RecoveryCost = field(default_factory=RecoveryCost)
 
     @property
     def is_quorum_mode(self) -> bool:

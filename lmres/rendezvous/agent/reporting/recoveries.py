@@ -297,6 +297,7 @@ class RecoveryReporter:
         phases = timestamps.phase_durations()
         generation = timestamps.generation
         is_start = attempt.plan.from_generation == 0
+        self._context.recovery_cost.record(timestamps, repeated_s=(resume.steps_lost or 0) * (self.step_s or 0.0))
         heal_fields = {}
         if self.participation is not None:
             heal_fields["healed_from"] = self.participation.sender
