@@ -33,7 +33,7 @@ from lmres.observer.status import NodeStatus, ReplicaStatus, RunStatus
 from lmres.rendezvous.protocol.plan import format_incident, format_names
 from lmres.rendezvous.protocol.quorum_history import describe_steps
 from lmres.rendezvous.protocol.records import VaultSummary
-from lmres.scout.hangs.in_force import HangTimeouts
+from lmres.scout.hangs.in_force import EarlyWaits, HangTimeouts
 from lmres.system.formatting import format_bytes, format_duration, format_step_ranges, join_truncated, pluralize
 
 MAX_LISTED = 10
@@ -131,6 +131,9 @@ def _brief_lines(status: RunStatus, width: int) -> list[str]:
         lines += _labeled("code", format_code(code), width)
     if status.way_back.generation is not None:
         lines += _labeled("resume", format_resume(replace(status.way_back, proved_by="")), width)
+    early = _longest_early_waits(status.nodes)
+    if early is not None and early.are_raised and status.state not in (*TERMINAL_STATES, "unknown"):
+        lines += _labeled("a hang", f"restart {early.describe()}", width)
     lines += _recent_incident_lines(status.history, width, MAX_BRIEF_INCIDENTS)
 
     nodes: Sequence[NodeStatus] = status.nodes
@@ -182,7 +185,18 @@ def _hang_timeout_lines(nodes: Sequence[NodeStatus]) -> list[str]:
         longest = max(by_node.values(), key=lambda timeouts: timeouts.long_s)
         text = replace(longest, short_s=max(timeouts.short_s for timeouts in by_node.values())).describe()
         lines.append(text if len(groups) == 1 else f"{format_names(list(by_node))}: {text}")
+    pauses_s = [timeouts.longest_pause_s or 0.0 for by_node in groups.values() for timeouts in by_node.values()]
+    if (early := _longest_early_waits(nodes)) is not None:
+        lines.insert(0, early.describe())
+    if max(pauses_s, default=0.0) >= 1:
+        lines.append(f"the longest pause that has ended by itself: {format_duration(max(pauses_s))}")
     return lines
+
+
+def _longest_early_waits(nodes: Sequence[NodeStatus]) -> EarlyWaits | None:
+    """Return the waits before an early restart, of the node that waits longest."""
+    waits = (node.hang_timeouts.early for node in nodes if node.hang_timeouts is not None)
+    return max(filter(None, waits), key=lambda each: (each.deadlock.wait_s, each.blocked.wait_s), default=None)
 
 
 def _worker_details(nodes: Sequence[NodeStatus]) -> list[str]:

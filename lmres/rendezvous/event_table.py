@@ -208,6 +208,16 @@ RECOVERY_EVENTS = {
         {"from": "the previous level if that was better, otherwise `exact`"}
         | dict.fromkeys(("to", "step", "reason", "steps_lost"), ""),
     ),
+    "pause_ended": EventDescription(
+        "a worker makes progress again, after a pause of a second or more that is the longest of its kind on this node",
+        {
+            "rank": "",
+            "step": "",
+            "duration_s": "",
+            "standstill": "`deadlock` or `blocked` if [nothing moved](../detection.md#early-restarts), otherwise empty",
+            "place": "the line of the program at which nothing moved",
+        },
+    ),
     "growth_declined": EventDescription(
         "an attempt to add nodes to a shrunken worker group was declined; training continues", _REASON_FIELDS
     ),

@@ -12,6 +12,7 @@ This module must not import torch or NumPy, because they start threads.
 from __future__ import annotations
 
 import _thread
+import contextlib
 import functools
 import multiprocessing
 import os
@@ -26,6 +27,7 @@ from typing import Any
 
 from lmres.adapters.interpose import patches, table
 from lmres.adapters.runtime.signals import MAX_DEFER_S, WATCHED_SIGNALS, inherited_handlers
+from lmres.adapters.runtime.stack_file import open_stack_file
 from lmres.system.linux import TERMINATION_SIGNALS, take_pending_signal
 from lmres.system.time_limit import TimeLimit
 
@@ -98,6 +100,8 @@ def _run_worker(worker_loop: Callable[..., object], *args: object, **kwargs: obj
     # Importing the program may have set a handler for SIGTERM, but torch's worker loop replaces it.
     inherited_handlers[signal.SIGTERM] = signal.getsignal(signal.SIGTERM)
     protect_worker()
+    with contextlib.suppress(OSError):  # a hang of this worker is then reported without its stack
+        open_stack_file()
     return worker_loop(*args, **kwargs)
 
 

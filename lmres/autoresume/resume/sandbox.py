@@ -122,6 +122,8 @@ class Sandbox:
         """The directories that warm-up iterations have created."""
         self._databases: dict[Any, bool] = {}
         """The SQLite connections that were made read-only, and whether each was in a transaction at that time."""
+        self._unasked_connections: set[object] = set()
+        """The sockets on which a message was blocked."""
         self._setup_events: list[object] = []
         self._silencer: silence.WarmupSilencer | None = None
 
@@ -197,7 +199,7 @@ class Sandbox:
         def wrap_send(original: Callable[..., object]) -> Callable[..., object]:
             def send(*args: object, **kwargs: object) -> object:
                 if self.is_guarding and training_thread.is_current():
-                    self._on_send(sys._getframe(1))
+                    self._on_send(sys._getframe(1), args[0])
                 return original(*args, **kwargs)
 
             return send
@@ -257,6 +259,7 @@ class Sandbox:
         """
         self.watch_c_calls(enabled=False)
         self._stage = "ended"
+        self._unasked_connections.clear()
         # An audit hook cannot be removed, and even ``id()`` calls it. Make it a C function without any effect.
         self._audit_hook.__setstate__((operator.is_, (), None, None))
         patches.remove(table.SOCKET_SENDS)
@@ -476,13 +479,15 @@ class Sandbox:
         if self._silencer is not None and type(owner) is queue.SimpleQueue and name.startswith("put"):
             self._silencer.on_queue_put(frame)
 
-        is_socket_send = isinstance(owner, socket.socket) and name.startswith("send")
-        is_tls_write = type(owner).__name__ == "_SSLSocket" and name == "write"
-        if is_socket_send or is_tls_write:
-            self._on_send(frame)
+        if isinstance(owner, socket.socket) or type(owner).__name__ == "_SSLSocket":
+            if name.startswith(("send", "write")):
+                self._on_send(frame, owner)
+            elif name.startswith(("recv", "read")) and owner in self._unasked_connections:
+                self._block("a message to a server")  # its answer would never come
 
-    def _on_send(self, frame: FrameType) -> None:
+    def _on_send(self, frame: FrameType, connection: object) -> None:
         if not _is_called_from(frame, ("http.client", "multiprocessing", "lmres", "logging")):
+            self._unasked_connections.add(connection)
             self._block("a message to a server")
 
     def guard_call(self, frame: FrameType) -> None:

@@ -27,6 +27,7 @@ from lmres.cli.incidents import render_list, render_timeline
 from lmres.cli.output import CommandOutput
 from lmres.cli.report.archive import Archive
 from lmres.cli.report.nodes import NodeFiles, default_state_dirs, is_private, newest_run_id, read_node
+from lmres.cli.report.pauses import describe_pauses
 from lmres.cli.run_selection import add_history_option, add_run_options, resolve_rdzv_conf, resolve_run_id, select_run
 from lmres.cli.status import render_status
 from lmres.cli.text import sanitize
@@ -202,6 +203,9 @@ class _Report:
         self._add_incidents(archive)
         if not self._nodes:
             self.missing.append("the agents' launches, events and logs: this host has none; see --events and --log")
+        with self._optional("the pauses"):
+            event_lines = (line for node in self._nodes for file in node.event_files for line in read_lines(file))
+            archive.add_text("pauses.txt", "the longest pauses that ended by themselves", describe_pauses(event_lines))
         added_outputs: set[str] = set()
         for number, node in enumerate(self._nodes, 1):
             folder = f"nodes/{number}-{re.sub(r'[^A-Za-z0-9._-]', '_', node.node_id)}"

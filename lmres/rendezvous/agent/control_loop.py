@@ -631,13 +631,13 @@ class ControlLoop:
         self._write_final_files()
         if outcome.plan is not None:
             self._code.follow(outcome.plan, outcome.slot, agent.view.open_trial())
+        vault_summary = self._vault.summary if self._vault is not None else None
         if not is_settling:
-            self._detectors.on_cycle(outcome)
+            self._detectors.on_cycle(outcome, vault_summary)
         if workers.is_exiting and self._workers_plan is not None:
             workers.are_peers_exiting = are_peers_exiting(agent.cache, self._workers_plan)
         self._site.on_cycle(agent)
         self._peers.set_members(agent.me, agent.cache.peers())
-        vault_summary = self._vault.summary if self._vault is not None else None
         self._reporter.on_cycle(outcome, workers, vault_summary, warm_workers=self._readiness.warm_workers or 0)
         self._trial.check(outcome.plan, self._reporter.recoveries.resume, vault_summary)
         self._stager.on_cycle(outcome)
@@ -771,7 +771,8 @@ class ControlLoop:
         reports = (*workers.reports, *self._detectors.reports)
         reports = tuple(report for report in reports if getattr(report, "generation", None) == generation)
         has_evidence = any(isinstance(report, Evidence) and report.reaction == "recover" for report in reports)
-        has_alarm = any(isinstance(each, HangReport) and each.alarm and not each.is_report_only for each in reports)
+        alarms = (each for each in reports if isinstance(each, HangReport) and each.alarm)
+        has_alarm = any(not alarm.is_report_only and not alarm.is_early for alarm in alarms)
         return GroupState(
             has_failed=not is_current or has_evidence or workers.has_failure or workers.stopping,
             is_stalled=has_alarm or has_succeeded,

@@ -72,6 +72,8 @@ class Cause:
         has_leaked: Whether the worker's memory grew with its steps until it was killed or an allocation failed.
         cold_start_ms: How long the node's first workers took to reach their first step or failure.
         trouble: The numerical fault, if the failure class is ``bad_numbers``.
+        is_early: Whether a hang is acted on before its timeout has expired (see ``planner/early_restarts.py``).
+        places: The lines of the program at which nothing has moved in a hang.
         wants_replacement: What a detector in the worker has requested, or None if the policy decides by the class.
     """
 
@@ -97,6 +99,8 @@ class Cause:
     cold_start_ms: int = 0
     trouble: NumericalFault | None = None
     wants_replacement: bool | None = None
+    is_early: bool | None = None
+    places: tuple[str, ...] = ()
 
     def headline(self) -> str:
         """Return the rank or node and what happened to it, in one line."""
@@ -159,6 +163,19 @@ class Strike:
     node_id: str
     at_run_ms: int
     is_hardware: bool = False
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class EarlyRestart:
+    """A restart for a pause that had not reached its hang timeout.
+
+    Attributes:
+        place: The line of the program at which the worker paused.
+        node_id: The node that was spared a strike for it. Empty if no node was blamed, or it has got the strike since.
+    """
+
+    place: str
+    node_id: str
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -357,6 +374,7 @@ class Plan:
         troubles: The recent numerical faults for which the run rolled back (see ``planner/numerical_faults.py``).
         suspected_node: The only node that had the NaN whose steps are repeated, if a standby could repeat them again.
         corrupt_nodes: The nodes that have computed wrong results, and were not quarantined for lack of a standby.
+        early_restarts: The job's early restarts (see ``planner/early_restarts.py``).
         code: The code version that the workers run, or None for the version with which the job started.
         trial: Set if this plan starts ``code`` because of ``lmres update``.
         rejected_code: The code version that this plan rolls back, because it failed its trial.
@@ -421,6 +439,7 @@ class Plan:
     troubles: tuple[NumericalFault, ...] = ()
     suspected_node: str | None = None
     corrupt_nodes: tuple[str, ...] | None = None
+    early_restarts: tuple[EarlyRestart, ...] | None = None
     code: CodeVersion | None = None
     trial: UpdateTrial | None = None
     rejected_code: CodeVersion | None = None

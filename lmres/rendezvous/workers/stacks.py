@@ -7,10 +7,12 @@ The worker reports a signal number and the descriptor of a file in memory. Befor
 both are still valid: an unhandled signal would kill the process, and the descriptor may refer to another file by now.
 """
 
+import contextlib
 import io
 import os
 import re
 import time
+from itertools import dropwhile
 from pathlib import Path
 
 import msgspec
@@ -88,6 +90,19 @@ class StackReader:
                 return parse_faulthandler(output.decode("utf-8", "replace"))
         except (OSError, ValueError):
             return ()
+
+    def force_loader_stack(self, pid: int, timeout_s: float = MAX_WAIT_S) -> tuple[str, ...]:
+        """Like ``force_main_stack``, for a worker process of a data loader. The frames begin at its main loop."""
+        descriptors = []
+        for link in Path(f"/proc/{pid}/fd").glob("*"):
+            with contextlib.suppress(OSError):
+                _check_is_stacks_file(str(link))
+                descriptors.append(int(link.name))
+        if not descriptors:
+            return ()
+        own_descriptor = max(descriptors)  # a forked process has its parent's file too
+        frames = StackReader(pid, self._signal_number, own_descriptor).force_main_stack(timeout_s)
+        return tuple(dropwhile(lambda frame: not frame.endswith(" _worker_loop"), frames))
 
     def _open(self) -> io.FileIO:
         """Open the worker's dump file. Raises OSError if the descriptor now refers to another file."""

@@ -9,7 +9,7 @@ import os
 import socket
 import struct
 import time
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 import psutil
@@ -81,8 +81,7 @@ def sample_worker(pid: int, stacks: WorkerStacks, at_ms: int) -> WorkerSample | 
     others = []
     for thread_id in thread_ids(pid):
         status = read_status(pid, thread_id)
-        native_id = int(status.get("NSpid", str(thread_id)).split()[-1])  # the worker may have its own PID namespace
-        stack = stacks.main if thread_id == pid else by_native_id.get(native_id)
+        stack = stacks.main if thread_id == pid else by_native_id.get(_own_id(thread_id, status))
         sample = _sample_thread(pid, thread_id, status, stack, has_children=bool(children))
         if sample is None:
             continue
@@ -96,6 +95,10 @@ def sample_worker(pid: int, stacks: WorkerStacks, at_ms: int) -> WorkerSample | 
     if main is None:
         return None
     others += [ThreadSample(thread_id=0, stack=stack) for stack in unmatched]
+    loader_pids = []
+    if stacks.loader_pids:
+        pids = sorted(child.pid for child in children)
+        loader_pids = [each for each in pids if _own_id(each, read_status(each, each)) in stacks.loader_pids]
     return WorkerSample(
         at_ms=at_ms,
         main=main,
@@ -103,7 +106,21 @@ def sample_worker(pid: int, stacks: WorkerStacks, at_ms: int) -> WorkerSample | 
         uses_gpu=stacks.uses_gpu,
         is_connecting=stacks.is_connecting,
         children_cpu_ms=sum(map(_cpu_ms, children)),
+        loader_workers=tuple(filter(None, map(_sample_process, loader_pids))),
     )
+
+
+def _own_id(thread_id: int, status: dict[str, str]) -> int:
+    """Return the id of a thread or process as the worker knows it, which may have its own PID namespace."""
+    return int(status.get("NSpid", str(thread_id)).split()[-1])
+
+
+def _sample_process(pid: int) -> ThreadSample | None:
+    """Sample the main thread of a process, with the wakeups of all its threads. None if the process is gone."""
+    statuses = {thread_id: read_status(pid, thread_id) for thread_id in thread_ids(pid)}
+    main = _sample_thread(pid, pid, statuses.get(pid, {}), ThreadStack(frames=()), has_children=True)
+    wakeups = sum(int(status.get("voluntary_ctxt_switches", 0)) for status in statuses.values())
+    return main and replace(main, wakeups=wakeups)
 
 
 def _sample_thread(

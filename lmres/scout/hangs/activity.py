@@ -86,7 +86,12 @@ class ThreadSample:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class WorkerSample:
-    """The threads and child processes of a worker at one moment. See ``WorkerStacks`` for ``is_connecting``."""
+    """The threads and child processes of a worker at one moment. See ``WorkerStacks`` for ``is_connecting``.
+
+    Attributes:
+        loader_workers: The processes from which the main thread awaits a batch. Each has the wait of its main thread,
+            and the counters of all its threads.
+    """
 
     at_ms: int
     main: ThreadSample
@@ -94,6 +99,7 @@ class WorkerSample:
     uses_gpu: bool = False
     is_connecting: bool = False
     children_cpu_ms: int = 0
+    loader_workers: tuple[ThreadSample, ...] = ()
 
 
 def detect_activity(
@@ -113,19 +119,14 @@ def detect_activity(
         usual_places: The checksums of the call sites that every step visits. If None, every call site counts as usual.
         long_timeout_ms: The hang timeout for a worker that shows activity.
     """
-    if any(_DEBUGGER.search(frame) for frame in after.main.frames):
+    if is_in_debugger(after):
         return Activity.DEBUGGER
     if after.is_connecting:
         return Activity.CONNECTS
 
-    previous_by_id = {thread.thread_id: thread for thread in before.others}
-    sample_pairs = [
-        (previous_by_id.get(thread.thread_id, thread), thread)
-        for thread in after.others
-        if not _is_lmres_thread(thread)
-    ]
+    sample_pairs = thread_pairs(before, after)
     busy_ms = _busy_ms(before, after)
-    busy_threads = [new for old, new in sample_pairs if _is_busy(old, new, busy_ms, uses_gpu=after.uses_gpu)]
+    busy_threads = [new for old, new in sample_pairs if _is_thread_busy(old, new, busy_ms, uses_gpu=after.uses_gpu)]
     if waits_in_collective(after, phase):
         # Only backend threads can advance a collective. Native code started them, so they have no Python name.
         is_backend_busy = any(thread.stack is None or not thread.stack.name for thread in busy_threads)
@@ -134,11 +135,33 @@ def detect_activity(
     activity = _main_thread_activity(before, after, usual_places, long_timeout_ms)
     if activity is not None:
         return activity
-    if busy_threads or any(_has_active_task(thread, usual_places, long_timeout_ms) for _, thread in sample_pairs):
+    if busy_threads or any(has_active_task(thread, usual_places, long_timeout_ms) for _, thread in sample_pairs):
         return Activity.THREAD_WORKS
     if after.children_cpu_ms - before.children_cpu_ms >= busy_ms:
         return Activity.CHILD_WORKS
     return None
+
+
+def is_in_debugger(sample: WorkerSample) -> bool:
+    return any(_DEBUGGER.search(frame) for frame in sample.main.frames)
+
+
+def thread_pairs(before: WorkerSample, after: WorkerSample) -> list[tuple[ThreadSample, ThreadSample]]:
+    """Return the previous and the newest sample of each of the program's background threads."""
+    previous_by_id = {thread.thread_id: thread for thread in before.others}
+    return [
+        (previous_by_id.get(thread.thread_id, thread), thread)
+        for thread in after.others
+        if not _is_lmres_thread(thread)
+    ]
+
+
+def is_busy(before: WorkerSample, after: WorkerSample) -> bool:
+    """Return whether a background thread or a child process has transferred data or used the CPU, even to poll."""
+    busy_ms = _busy_ms(before, after)
+    if after.children_cpu_ms - before.children_cpu_ms >= busy_ms:
+        return True
+    return any(_is_thread_busy(old, new, busy_ms, uses_gpu=False) for old, new in thread_pairs(before, after))
 
 
 def is_working_natively(before: WorkerSample, after: WorkerSample) -> bool:
@@ -200,14 +223,14 @@ def _main_thread_activity(
         return Activity.NOT_INSPECTED
     if main.wait == "external":
         return Activity.WAITS_FOR_IO
-    if _wakes_by_itself(main, long_timeout_ms):
+    if wakes_by_itself(main, long_timeout_ms):
         return Activity.SLEEPS
     if place == "rare" and main.wait != "sleep":
         return Activity.RARE_PLACE
     return None
 
 
-def _wakes_by_itself(thread: ThreadSample, within_ms: int) -> bool:
+def wakes_by_itself(thread: ThreadSample, within_ms: int) -> bool:
     """Return whether the thread is in a sleep or a timed Python wait that should end within ``within_ms``.
 
     A native wait, such as in a collective, does not count, because its timeout is only a safety net.
@@ -218,7 +241,7 @@ def _wakes_by_itself(thread: ThreadSample, within_ms: int) -> bool:
     return is_timed and places.is_in_python_wait(thread.frames)
 
 
-def _is_busy(before: ThreadSample, after: ThreadSample, busy_ms: int, *, uses_gpu: bool) -> bool:
+def _is_thread_busy(before: ThreadSample, after: ThreadSample, busy_ms: int, *, uses_gpu: bool) -> bool:
     """Return whether a background thread did significant I/O or computation between two samples.
 
     Args:
@@ -237,11 +260,11 @@ def _may_poll_gpu(before: ThreadSample, after: ThreadSample) -> bool:
     return after.stack == before.stack and after.page_faults - before.page_faults < ALLOCATING_FAULTS
 
 
-def _has_active_task(thread: ThreadSample, usual_places: Collection[int] | None, long_timeout_ms: int) -> bool:
+def has_active_task(thread: ThreadSample, usual_places: Collection[int] | None, long_timeout_ms: int) -> bool:
     """Return whether a background thread has left its usual idle stack, and is not blocked indefinitely."""
     if not thread.frames or places.is_idle_stack(thread.frames, usual_places or ()):
         return False
-    return thread.wait not in ("lock", "sleep") or _wakes_by_itself(thread, long_timeout_ms)
+    return thread.wait not in ("lock", "sleep") or wakes_by_itself(thread, long_timeout_ms)
 
 
 def _is_lmres_thread(thread: ThreadSample) -> bool:

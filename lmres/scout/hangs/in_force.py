@@ -7,10 +7,51 @@ from dataclasses import dataclass
 from typing import Literal
 
 from lmres.scout.hangs import timeout
+from lmres.scout.hangs.standstill import Standstill
 from lmres.scout.hangs.timeout import StallHistory
+from lmres.scout.waits import WaitReason
 from lmres.system.formatting import format_duration
 
 TimeoutReason = Literal["default", "policy", "start", "pause", "group", "last_attempt"]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class EarlyWait:
+    """How long one kind of standstill must last before an early restart.
+
+    Attributes:
+        reason: What has determined ``wait_s``.
+        longest_pause_s: The longest such standstill that has ended by itself.
+    """
+
+    wait_s: float
+    reason: WaitReason
+    longest_pause_s: float
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class EarlyWaits:
+    """The waits before an early restart, and the cost of a recovery to which they are proportional."""
+
+    deadlock: EarlyWait
+    blocked: EarlyWait
+    recovery_s: float
+
+    @property
+    def are_raised(self) -> bool:
+        return (self.deadlock.reason, self.blocked.reason) != ("floor", "floor")
+
+    def describe(self) -> str:
+        return f"if deadlocked or stopped, {self._explain(self.deadlock)}; if blocked, {self._explain(self.blocked)}"
+
+    def _explain(self, wait: EarlyWait) -> str:
+        explanation = {
+            "floor": "the default",
+            "recovery": f"a recovery costs {format_duration(self.recovery_s)}",
+            "pause": f"such a pause of {format_duration(wait.longest_pause_s)} has ended by itself",
+            "ceiling": "the hang timeout",
+        }[wait.reason]
+        return f"{format_duration(wait.wait_s)} ({explanation})"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -23,6 +64,8 @@ class HangTimeouts:
         short_reason: What has determined ``short_s``.
         long_reason: What has determined ``long_s``.
         group_s: The timeout that the program has given a process group, if that has determined ``long_s``.
+        early: The waits before an early restart, or None if the run makes none at present.
+        longest_pause_s: The longest time without progress that has ended by itself, except in collectives and saves.
     """
 
     short_s: float
@@ -30,6 +73,8 @@ class HangTimeouts:
     short_reason: TimeoutReason
     long_reason: TimeoutReason
     group_s: float | None = None
+    early: EarlyWaits | None = None
+    longest_pause_s: float | None = None
 
     def describe(self) -> str:
         long_text = self._explain(self.long_s, self.long_reason)
@@ -56,13 +101,16 @@ def single_timeout(timeout_ms: int, reason: TimeoutReason) -> HangTimeouts:
     return HangTimeouts(short_s=timeout_ms / 1000, long_s=timeout_ms / 1000, short_reason=reason, long_reason=reason)
 
 
-def automatic_timeouts(history: StallHistory, *, group_timeout_ms: int, is_awaited: bool) -> HangTimeouts:
+def automatic_timeouts(
+    history: StallHistory, *, group_timeout_ms: int, is_awaited: bool, recovery_ms: int | None = None
+) -> HangTimeouts:
     """Return the automatic timeouts of a worker that has completed its first steps.
 
     Args:
         history: The longest gaps in progress so far.
         group_timeout_ms: The longest timeout that the program has given a process group, or 0.
         is_awaited: Whether this attempt awaits a pause that restarts have not removed.
+        recovery_ms: The cost of a recovery, or None if the run must not restart early.
     """
     short_ms = timeout.short_timeout_ms(history, is_awaited=is_awaited)
     long_ms = timeout.timeout_ms("auto", history, group_timeout_ms=group_timeout_ms)
@@ -74,10 +122,25 @@ def automatic_timeouts(history: StallHistory, *, group_timeout_ms: int, is_await
         long_reason = "last_attempt"
     elif long_ms > timeout.timeout_ms("auto", history):
         long_reason = "group"
+
+    early = None
+    if recovery_ms is not None and not is_awaited:
+
+        def describe(kind: Standstill, pause_ms: int) -> EarlyWait:
+            wait_ms, reason = timeout.early_wait(kind, history, recovery_ms=recovery_ms, long_ms=long_ms)
+            return EarlyWait(wait_s=wait_ms / 1000, reason=reason, longest_pause_s=pause_ms / 1000)
+
+        early = EarlyWaits(
+            deadlock=describe("deadlock", history.deadlock_ms),
+            blocked=describe("blocked", history.blocked_ms),
+            recovery_s=recovery_ms / 1000,
+        )
     return HangTimeouts(
         short_s=min(short_ms, long_ms) / 1000,
         long_s=long_ms / 1000,
         short_reason=short_reason,
         long_reason=long_reason,
         group_s=group_timeout_ms / 1000 if long_reason == "group" else None,
+        early=early,
+        longest_pause_s=history.longest_ms / 1000,
     )

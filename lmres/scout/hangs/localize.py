@@ -45,6 +45,9 @@ Unless a process is stopped, any hang is tolerated in two cases. First, a rank m
 restored step, however long that takes. Second, with ``auto``, a stalled rank shows activity (``activity.py``), because
 other ranks may be waiting for it in an unrecorded way. The second case does not cover a GPU stuck in its own kernels.
 
+An *early* alarm comes from a standstill (``standstill.py``), before the ordinary timeout. It is tolerated unless the
+whole group stands still because of these ranks: no other rank is advancing, and they do not just wait for the network.
+
 The ranks of a node that sent no report are suspects only if there are no other suspects. If a worker's progress page is
 unreadable, only its process state is used. Sources: PyTorch's Flight Recorder (wait-for analysis over sequence
 numbers), and symmetric agreement among peers as in arXiv 2608.11034.
@@ -112,6 +115,7 @@ class HangDiagnosis:
         detail: A description for the user, in one or two sentences.
         tolerated: Whether the stall is not a hang yet, for example because the blocking ranks have not timed out.
         is_network: Whether all ranks wait in the same collectives, which points to the network or the backend.
+        is_early: Whether only the timeouts of an early restart have expired.
     """
 
     failure_class: Literal["hang", "collective_desync"] = "hang"
@@ -120,6 +124,7 @@ class HangDiagnosis:
     detail: str
     tolerated: bool = False
     is_network: bool = False
+    is_early: bool = False
 
 
 def localize(
@@ -138,6 +143,16 @@ def localize(
         is_replica: Whether the reports cover a single replica group in quorum mode.
     """
     graph = WaitGraph(with_blocked_hosts(complete_reports(hang_reports)), unreported or {}, is_replica=is_replica)
+    diagnosis = _apply_rules(graph)
+    timed_out = [rank for rank in graph.ranks.values() if rank.has_timed_out]
+    if not timed_out or not all(rank.observation.is_early for rank in timed_out):
+        return diagnosis
+    return replace(
+        diagnosis, is_early=True, tolerated=diagnosis.tolerated or _is_too_early(graph, diagnosis, timed_out)
+    )
+
+
+def _apply_rules(graph: WaitGraph) -> HangDiagnosis:
     direct_diagnosis = _diagnose_single_rank(graph) or _find_stopped_ranks(graph, direct=True) or _find_desync(graph)
     if direct_diagnosis is not None:
         return _tolerate_if_working(graph, direct_diagnosis)
@@ -205,6 +220,17 @@ def _with_timeout(report: HangReport, timeout_ms: int) -> HangReport:
 
 
 # -- tolerating a stall, regardless of the rule -----------------------------------------------------------------------
+
+
+def _is_too_early(graph: WaitGraph, diagnosis: HangDiagnosis, timed_out: Sequence[ObservedRank]) -> bool:
+    """Return whether the ranks that are at a standstill could be waiting for another rank or for the network."""
+    if any(rank.is_stopped for rank in timed_out):
+        return False
+    if diagnosis.is_network or graph.silent_nodes:
+        return True
+    if any(rank.observation.quiet_ms < MIN_STALL_MS and not rank.is_in_collective for rank in graph.ranks.values()):
+        return True
+    return all(rank.observation.standstill != "deadlock" and _is_waiting(graph, rank) for rank in timed_out)
 
 
 def _wait_may_be_over(graph: WaitGraph, diagnosis: HangDiagnosis) -> bool:

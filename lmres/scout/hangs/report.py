@@ -114,6 +114,9 @@ class WorkerObservation:
             empty.
         restored_batch: The number of batches that the worker's loader had delivered in the snapshot that it restored.
         pass_length: The number of batches in that pass, or 0 if this is unknown.
+        standstill: The kind of the worker's ``standstill.Standstill``, or empty if something moves.
+        place: The line of the program at which the worker is at that standstill.
+        is_early: Whether ``timeout_ms`` is that of an early restart, and the ordinary timeout has not expired yet.
     """
 
     rank: int
@@ -134,6 +137,9 @@ class WorkerObservation:
     source: str = "counted"
     restored_batch: int = 0
     pass_length: int = 0
+    standstill: str = ""
+    place: str = ""
+    is_early: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -159,6 +165,13 @@ class HangReport:
     workers: tuple[WorkerObservation, ...] = ()
     auto: bool = False
     is_report_only: bool | None = None
+
+    @property
+    def is_early(self) -> bool:
+        """Whether no worker has exceeded an ordinary timeout."""
+        return all(
+            worker.is_early or worker.quiet_ms < (worker.timeout_ms or self.timeout_ms) for worker in self.workers
+        )
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

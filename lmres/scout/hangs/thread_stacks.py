@@ -41,12 +41,15 @@ class WorkerStacks:
         uses_gpu: Whether the worker has initialized CUDA.
         is_connecting: Whether the main thread is inside the first launch of an operation on a group, and nothing else
             is in flight. NCCL connects there, which takes minutes on thousands of GPUs.
+        loader_pids: The workers of a data loader from which the main thread awaits a batch, by their ids in the
+            worker's PID namespace.
     """
 
     main: ThreadStack
     others: tuple[ThreadStack, ...] = ()
     uses_gpu: bool = False
     is_connecting: bool = False
+    loader_pids: tuple[int, ...] = ()
 
     def encode(self) -> bytes:
         return json.dumps(asdict(self)).encode() + b"\n"

@@ -14,6 +14,10 @@ Neither timeout scales beyond 30 minutes, but the long one adopts a longer timeo
 group, up to two hours. If the policy sets a number instead, that fixed timeout applies regardless of activity. Before
 the first step and during interpreter exit, it is tripled and raised to at least ten minutes.
 
+Both are ceilings for a worker at a *standstill* (see ``standstill``), if a restart would continue from a snapshot. Such
+an *early* restart waits in proportion to its cost (``early_wait``). It might be a mistake, so it counts against
+nobody, and a run makes only one for each line of the program.
+
 A pause that restarts do not remove may be part of the program. The planner's ``awaits_work_until_step`` selects an
 attempt that *awaits* it. The short timeout is then at least ten minutes, and the long one counts from the worker's last
 sign of activity, for up to a day. If the pause ends, the long timeout is from then on at least twice its length.
@@ -29,12 +33,16 @@ from dataclasses import dataclass, fields
 from typing import Literal
 
 from lmres.scout.hangs.report import Phase
+from lmres.scout.hangs.standstill import WAIT_RULES, Standstill
+from lmres.scout.waits import WaitReason
 
 AUTO_FACTOR = 10
 AUTO_MIN_MS = 60_000
 AUTO_MAX_MS = 1_800_000
 FIRST_INSPECTION_MS = 10_000
 """Time without progress until a worker's threads are first sampled. Later samples follow at half this interval."""
+IDLE_INSPECTION_MS = 1_000
+"""The same for a worker that uses no CPU, and could be restarted early. Its samples then become less frequent."""
 LONG_TIMEOUT_MIN_MS = 600_000
 """The minimum of the long timeout."""
 SETUP_TIMEOUT_MS = 7_200_000
@@ -60,6 +68,8 @@ class StallHistory:
     Attributes:
         longest_ms: The longest gap after the first step.
         stall_ms: The longest time for which a worker looked stuck and then continued.
+        deadlock_ms: The longest standstill of this kind that has ended by itself.
+        blocked_ms: The same for the other kind.
         awaited_ms: The longest gap after the setup that was awaited and has ended.
         setup_ms: The longest gap during the program's setup.
         first_step_ms: The longest gap between the setup and the end of the first step.
@@ -69,6 +79,8 @@ class StallHistory:
 
     longest_ms: int = 0
     stall_ms: int = 0
+    deadlock_ms: int = 0
+    blocked_ms: int = 0
     awaited_ms: int = 0
     setup_ms: int = 0
     first_step_ms: int = 0
@@ -92,6 +104,13 @@ class StallHistory:
         self.longest_ms = max(self.longest_ms, gap_ms)
         self.stall_ms = max(self.stall_ms, min(stall_ms, gap_ms))
 
+    def record_standstill(self, kind: Standstill, duration_ms: int) -> None:
+        """Record a standstill that has ended by itself."""
+        if kind == "deadlock":
+            self.deadlock_ms = max(self.deadlock_ms, duration_ms)
+        else:
+            self.blocked_ms = max(self.blocked_ms, duration_ms)
+
     def merge(self, other: "StallHistory") -> None:
         """Add the gaps of another history."""
         for field in fields(self):
@@ -111,6 +130,22 @@ def counts_toward_history(phase: Phase, *, stopped: bool) -> bool:
 def short_timeout_ms(history: StallHistory, *, is_awaited: bool = False) -> int:
     """Return the hang timeout for a worker that looks stuck, scaled from the longest stall so far."""
     return max(_scaled_ms(history.stall_ms), LONG_TIMEOUT_MIN_MS if is_awaited else 0)
+
+
+def early_wait(kind: Standstill, history: StallHistory, *, recovery_ms: int, long_ms: int) -> tuple[int, WaitReason]:
+    """Return for how many milliseconds a standstill must last before an early restart, and what has determined that.
+
+    Args:
+        kind: The kind of the standstill.
+        history: The longest gaps in progress so far.
+        recovery_ms: The cost of a recovery in this run.
+        long_ms: The long timeout.
+    """
+    if kind == "deadlock":
+        pause_ms, ceiling_ms = history.deadlock_ms, short_timeout_ms(history)
+    else:
+        pause_ms, ceiling_ms = history.blocked_ms, long_ms
+    return WAIT_RULES[kind].wait(recovery_ms=recovery_ms, longest_pause_ms=pause_ms, ceiling_ms=ceiling_ms)
 
 
 def awaited_timeout_ms(long_ms: int, active_ms: int) -> int:

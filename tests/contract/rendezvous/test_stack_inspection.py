@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from lmres.adapters.detectors.watch.inspector import SIGNAL
+from lmres.adapters.runtime.stack_file import SIGNAL
 from lmres.rendezvous.workers.stacks import StackReader
 from lmres.rendezvous.workers.threads import sample_worker
 from lmres.scout.hangs.activity import Activity, detect_activity

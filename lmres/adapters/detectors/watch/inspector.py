@@ -5,37 +5,29 @@ is interrupted. The thread reads ordinary frame objects under the GIL. The stack
 because that thread can advance while its frames are traversed.
 
 The background thread cannot respond while native code holds the GIL. For that case, ``faulthandler`` handles the same
-signal in the main thread. It reads frames without a lock and can crash a running interpreter (CPython issues 116008 and
-140815), so the agent uses it only on a worker that has timed out. See ``lmres.rendezvous.workers.stacks``.
+signal in the main thread (``lmres.adapters.runtime.stack_file``).
 """
 
 import _thread
 import contextlib
-import faulthandler
-import fcntl
 import os
-import resource
 import signal
 import threading
 from collections.abc import Callable
 from pathlib import Path
 from types import FrameType
 
+from lmres.adapters.runtime.stack_file import SIGNAL, open_stack_file
 from lmres.scout.hangs.thread_stacks import (
     INSPECTOR_THREAD,
     MAX_FRAMES,
     MAX_THREADS,
     OMITTED_FRAMES,
-    STACKS_FILE,
     ThreadStack,
     WorkerStacks,
 )
-from lmres.system import linux
 from lmres.system.thread_frames import current_frames
 
-SIGNAL = int(signal.SIGRTMAX) - 3
-_HIGHEST_DESCRIPTOR = 1024
-_DESCRIPTORS_ABOVE = 32
 _START_TIMEOUT_S = 10.0
 
 
@@ -43,27 +35,36 @@ def start_inspector(
     uses_gpu: Callable[[], bool],
     after_request: Callable[[], None] = lambda: None,
     is_connecting: Callable[[], bool] = lambda: False,
-) -> int:
-    """Start the thread that serves stack requests, and return the file descriptor that it writes the stacks to.
+) -> int | None:
+    """Start the thread that serves stack requests, and open the file that it writes the stacks to.
 
     Args:
         uses_gpu: Returns whether the program has initialized CUDA.
         after_request: Called in that thread after each answer.
         is_connecting: Returns the value of ``WorkerStacks.is_connecting``.
 
+    Returns:
+        The descriptor, or None if the program uses the signal itself.
+
     Raises:
         OSError: The file could not be created.
         RuntimeError: The thread could not be started.
     """
-    descriptor = _create_file()
-    faulthandler.register(SIGNAL, file=descriptor, all_threads=False, chain=False)
-    os.register_at_fork(after_in_child=lambda: faulthandler.unregister(SIGNAL))  # the file belongs to the parent
+    descriptor = open_stack_file()
+    if descriptor is None:
+        return None
 
     def inspect() -> WorkerStacks:
         stacks = other_thread_stacks()
         main = stacks.pop(threading.main_thread().ident or 0, ThreadStack(frames=()))
         others = tuple(stacks.values())[:MAX_THREADS]
-        return WorkerStacks(main=main, others=others, uses_gpu=uses_gpu(), is_connecting=is_connecting())
+        return WorkerStacks(
+            main=main,
+            others=others,
+            uses_gpu=uses_gpu(),
+            is_connecting=is_connecting(),
+            loader_pids=_awaited_loader_pids(),
+        )
 
     is_ready = threading.Event()
     # The thread inherits this mask, so it never receives the program's signals. Starting it through ``_thread`` hides
@@ -96,20 +97,20 @@ def other_thread_stacks() -> dict[int, ThreadStack]:
     return stacks
 
 
-def _create_file() -> int:
-    """Create the memfd for the stack dumps. It gets a high descriptor, because some programs close all low ones."""
-    memfd = linux.memfd_create(STACKS_FILE)
-    try:
-        soft_limit, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
-        if soft_limit == resource.RLIM_INFINITY:
-            highest = _HIGHEST_DESCRIPTOR
-        else:
-            highest = min(soft_limit, _HIGHEST_DESCRIPTOR)
-        descriptor = fcntl.fcntl(memfd, fcntl.F_DUPFD_CLOEXEC, max(3, highest - _DESCRIPTORS_ABOVE))
-    finally:
-        os.close(memfd)
-    fcntl.fcntl(descriptor, fcntl.F_SETFL, fcntl.fcntl(descriptor, fcntl.F_GETFL) | os.O_APPEND)
-    return descriptor
+def _awaited_loader_pids() -> tuple[int, ...]:
+    """Return the workers that owe a batch to the loader of torch or torchdata in which the main thread waits."""
+    frame = current_frames().get(threading.main_thread().ident or 0)
+    while frame is not None and frame.f_code.co_name != "_try_get_data":
+        frame = frame.f_back
+    if frame is None:
+        return ()
+
+    iterator = frame.f_locals.get("self")
+    workers = getattr(iterator, "_workers", ())
+    # A task holds only the number of its worker until the batch has arrived.
+    owing = {task[0] for task in getattr(iterator, "_task_info", {}).copy().values() if len(task) == 1}
+    has_data = getattr(iterator, "_workers_status", ())  # False once a worker's stream is exhausted
+    return tuple(worker.pid for number, worker in enumerate(workers) if number in owing and has_data[number])
 
 
 def _serve(

@@ -20,14 +20,14 @@ from torch.utils.data import dataloader
 
 from lmres.adapters.detectors.watch import group_timeouts
 from lmres.adapters.detectors.watch.collectives import CollectiveRecorder
-from lmres.adapters.detectors.watch.inspector import SIGNAL, start_inspector
+from lmres.adapters.detectors.watch.inspector import start_inspector
 from lmres.adapters.detectors.watch.sampling import StepSampler
 from lmres.adapters.detectors.watch.worker_watch import WorkerWatch
 from lmres.adapters.interpose import checkpoints, patches, table
 from lmres.adapters.interpose.patches import skip_compilation
 from lmres.adapters.runtime import step_hooks
 from lmres.adapters.runtime.agent_link import WorkerSession
-from lmres.adapters.runtime.signals import is_in_kernel_mask
+from lmres.adapters.runtime.stack_file import SIGNAL
 from lmres.adapters.runtime.step_hooks import BACKWARD, COLLECTIVE, FORWARD, LOADER
 from lmres.link.messages import WatchStatus
 from lmres.link.settings import WatchSettings
@@ -48,10 +48,8 @@ def build(session: WorkerSession, settings: WatchSettings) -> tuple[WorkerWatch,
     collectives.measure_dispatch()
 
     status = WatchStatus(armed=True)
-    if not is_in_kernel_mask(SIGNAL, b"SigCgt", b"SigIgn"):
-        stacks_fd = start_inspector(
-            torch.cuda.is_initialized, sampler.reader.request_read, sampler.reader.is_connecting
-        )
+    stacks_fd = start_inspector(torch.cuda.is_initialized, sampler.reader.request_read, sampler.reader.is_connecting)
+    if stacks_fd is not None:
         status = WatchStatus(armed=True, signal=SIGNAL, stacks_fd=stacks_fd)
         sampler.has_inspector = True
     watch.start()

@@ -26,13 +26,13 @@ from typing import NamedTuple
 from lmres.rendezvous.agent.context import AgentContext, now_ms, rank_log_extra, start_thread
 from lmres.rendezvous.agent.monitors.stall_logger import StallLogger
 from lmres.rendezvous.agent.monitors.stragglers import RankStragglerMonitor
-from lmres.rendezvous.agent.monitors.watched_worker import WatchedWorker
+from lmres.rendezvous.agent.monitors.watched_worker import EarlyRestartTerms, WatchedWorker
 from lmres.rendezvous.agent.worker_group import WorkerGroup
 from lmres.rendezvous.protocol.codec import encode
 from lmres.rendezvous.protocol.control_cycle import CycleOutcome
 from lmres.rendezvous.protocol.plan import Plan
-from lmres.rendezvous.protocol.planner import blame, fallback
-from lmres.rendezvous.protocol.records import Epoch
+from lmres.rendezvous.protocol.planner import blame, early_restarts, fallback, restarts
+from lmres.rendezvous.protocol.records import Epoch, Unprotected, VaultSummary
 from lmres.rendezvous.workers.process import WorkerProcess
 from lmres.rendezvous.workers.proctree import read_process, send_signal
 from lmres.scout.hangs.in_force import HangTimeouts, automatic_timeouts
@@ -47,7 +47,7 @@ from lmres.system.stacks import truncate_stack
 log = logging.getLogger("lmres")
 
 AUTO_TICK_S = 1.0
-"""Tick interval with the automatic hang timeout, which is at least a minute."""
+"""Tick interval with the automatic hang timeout. A tick comes sooner if an inspection or a timeout is due."""
 REPLICA_TICK_S = 0.5
 """Tick interval with the automatic hang timeout in quorum mode, where a frozen replica must be detected sooner."""
 MAX_TICK_S = 0.25
@@ -130,9 +130,10 @@ class HangMonitor:
         self._stragglers: RankStragglerMonitor | None = None
         if slot == 0 and not context.is_quorum_mode:
             self._stragglers = RankStragglerMonitor(context, worker_group, plan)
-        self._stall_logger = StallLogger(plan.generation, self._history)
+        self._stall_logger = StallLogger(plan.generation, self._history, context.events)
         self._is_in_epoch = True
         self._has_lost_node = False
+        self._early_terms: EarlyRestartTerms | None = None
         self._frozen_timers: dict[int, SilenceTimer] = {}
         self._watched: dict[int, WatchedWorker] = {}
         self._reported_off: set[tuple[int, str]] = set()
@@ -149,8 +150,8 @@ class HangMonitor:
             self.alarm.report_requested.set()
             self._wake.set()
 
-    def on_cycle(self, outcome: CycleOutcome) -> None:
-        """Copy the quorum membership and the step timings for the monitor thread. Runs in the control thread."""
+    def on_cycle(self, outcome: CycleOutcome, vault: VaultSummary | None = None) -> None:
+        """Copy what the monitor thread needs to know about the run. Runs in the control thread."""
         epoch = None
         if self._context.is_quorum_mode:
             epoch = self._context.agent.view.get(Epoch)
@@ -159,8 +160,23 @@ class HangMonitor:
         plan = outcome.plan
         if plan is not None and plan.generation == self.generation:
             self._has_lost_node = blame.has_lost_node(self._context.agent.group_records, plan)
+            self._early_terms = self._early_restart_terms(plan, vault)
         if self._stragglers is not None and plan is not None and plan.generation == self.generation:
             self._stragglers.collect_samples(plan, self.paces)
+
+    def _early_restart_terms(self, plan: Plan, vault: VaultSummary | None) -> EarlyRestartTerms | None:
+        """Return the conditions of an early restart, or None if a needless one would cost more than a recovery."""
+        context = self._context
+        view = context.agent.view
+        group = context.agent.group_records
+        if context.policy.only_reports or context.policy.detection.hang_timeout_s != "auto":
+            return None
+        if vault is None or not vault.safe_step or plan.fallback.hands_off or view.open_trial() is not None:
+            return None
+        is_unprotected = any(record.reason for record in group.by_node(Unprotected, plan.generation).values())
+        if is_unprotected or restarts.resume_problem(group, plan):
+            return None
+        return EarlyRestartTerms(recovery_ms=context.recovery_cost.ms, known_places=early_restarts.known_places(view))
 
     def close(self, timeout_s: float = 0.0) -> None:
         self._is_closed = True
@@ -182,7 +198,8 @@ class HangMonitor:
         tick_s = self._tick_interval_s()
         while not self._is_closed:
             self.tick(now_ms())
-            self._wake.wait(tick_s)
+            checks_ms = (watched.next_check_ms for watched in self._watched.values() if watched.is_watched)
+            self._wake.wait(min([tick_s, *(max(MIN_TICK_S, ms / 1000) for ms in checks_ms if ms is not None)]))
             self._wake.clear()
 
     def _tick_interval_s(self) -> float:
@@ -199,6 +216,8 @@ class HangMonitor:
         if worker_group.generation != self.generation:
             return
 
+        setting_s = self._context.policy.detection.hang_timeout_s
+        terms = self._early_terms
         is_replica = self._context.is_quorum_mode
         restores = self._plan.recovery_step > 0 or (is_replica and self._plan.from_generation > 0)
         for worker in worker_group.monitor.workers(self.generation):
@@ -215,7 +234,7 @@ class HangMonitor:
                 self._watched[worker.pid] = watched
             is_exempt = worker_group.stopping or worker.reported.failed or worker.reported.awaits_release
             watched.poll(at_ms, is_exempt=is_exempt or self._has_lost_node)
-            watched.update_timeout(self._context.policy.detection.hang_timeout_s)
+            watched.update_timeout(setting_s, terms)
             if not watched.is_exempt:
                 worker.set_overdue(watched.overdue)
                 self._keep_history_after_step(watched)
@@ -229,8 +248,7 @@ class HangMonitor:
 
         paces = [watched.pace for watched in self._watched.values() if not watched.has_exited]
         self.paces = tuple(pace for pace in paces if pace is not None)
-        setting_s = self._context.policy.detection.hang_timeout_s
-        timeouts = (watched.timeouts_in_force(setting_s) for watched in self._watched.values() if watched.is_watched)
+        timeouts = (each.timeouts_in_force(setting_s, terms) for each in self._watched.values() if each.is_watched)
         self.timeouts = max(timeouts, key=lambda each: each.long_s, default=None)
         self.alarm.update(self._watched, at_ms)
         if self._stragglers is not None:
@@ -357,12 +375,8 @@ class HangAlarm:
 
     def update(self, workers: Mapping[int, WatchedWorker], at_ms: int) -> None:
         """Publish a report on the workers, given by pid, if the alarm has changed or a report was requested."""
-        # The alarm lists each overdue rank with its number of elapsed timeouts. A change in either is published.
-        alarm = tuple(
-            (watched.worker.identity.rank, watched.quiet.quiet_ms // max(1, watched.timeout_ms))
-            for watched in workers.values()
-            if watched.overdue
-        )
+        # The alarm lists each overdue rank with the number of its repetition. A change in either is published.
+        alarm = tuple((each.worker.identity.rank, _repetition(each)) for each in workers.values() if each.overdue)
         is_requested = self.report_requested.is_set() and at_ms - self._reported_ms >= MIN_REPORT_INTERVAL_MS
         if not is_requested and alarm == self._alarm:
             return
@@ -375,6 +389,8 @@ class HangAlarm:
     def _log_change(self, overdue: list[WatchedWorker]) -> None:
         """Log the start or end of an alarm. Waits for other ranks cause no warning: these may evaluate or save."""
         stuck_ranks = [watched.worker.identity.rank for watched in overdue if not watched.waits_for_ranks]
+        if overdue and all(watched.is_early for watched in overdue):
+            return  # the plan reports a restart, and without one this pause is not worth a line
         if stuck_ranks and not self._has_warned:
             log.warning("no progress on %s; inspecting all ranks for a hang", format_ranks(stuck_ranks))
             self._has_warned = True
@@ -416,6 +432,13 @@ class HangAlarm:
         self.report = _truncate_report(full_report, max_bytes)
         self._reported_ms = at_ms
         self._context.wake()
+
+
+def _repetition(watched: WatchedWorker) -> int:
+    """Number the alarms of an overdue worker. Early ones are negative, and come each time that the stall doubles."""
+    if watched.is_early:
+        return -(watched.quiet.quiet_ms // max(1, watched.timeout_ms)).bit_length()
+    return watched.quiet.quiet_ms // max(1, watched.ordinary_timeout_ms)
 
 
 def _truncate_report(hang_report: HangReport, max_bytes: int = MAX_REPORT_BYTES) -> HangReport:

@@ -24,6 +24,7 @@ from lmres.rendezvous.agent.worker_group import WorkerGroup
 from lmres.rendezvous.protocol.control_cycle import CycleOutcome, HostCheckStatus
 from lmres.rendezvous.protocol.plan import Plan
 from lmres.rendezvous.protocol.planner import corruption
+from lmres.rendezvous.protocol.records import VaultSummary
 from lmres.scout.hangs.in_force import HangTimeouts
 from lmres.scout.hangs.report import RankTiming
 from lmres.scout.hangs.timeout import StallHistory
@@ -87,7 +88,7 @@ class NodeMonitors:
             self._hang_monitor = HangMonitor(self._context, self._worker_group, plan, slot, self._history)
             self._hang_monitor.start()
 
-    def on_cycle(self, outcome: CycleOutcome) -> None:
+    def on_cycle(self, outcome: CycleOutcome, vault: VaultSummary | None) -> None:
         """Forward the outcome of a control cycle to the detectors. Runs in the control thread."""
         self.process_corruption_events()
         if not self.is_enabled:
@@ -100,7 +101,7 @@ class NodeMonitors:
         if self._context.is_quorum_mode:
             self._replica_stragglers.check(now_ms())
         if self._hang_monitor is not None:
-            self._hang_monitor.on_cycle(outcome)
+            self._hang_monitor.on_cycle(outcome, vault)
 
     def report_corruption(self, event: vault_events.CorruptionFound) -> None:
         """Queue the local vault's report that replicas differ. Runs in the vault client's thread.

@@ -6,6 +6,7 @@ from lmres.rendezvous.workers.stacks import StackReader
 from lmres.rendezvous.workers.threads import sample_worker
 from lmres.scout.hangs import timeout
 from lmres.scout.hangs.activity import Activity, WorkerSample, detect_activity, is_working_natively, waits_in_collective
+from lmres.scout.hangs.standstill import Standstill, detect_standstill
 from lmres.scout.hangs.thread_stacks import ThreadStack, WorkerStacks
 
 _NO_STACKS = WorkerStacks(main=ThreadStack(frames=()), uses_gpu=True)
@@ -22,6 +23,9 @@ class StallInspector:
         is_stack_unchanged: Whether the main thread had the same stack in the last two inspections.
         waits_for_ranks: Whether any inspection found the main thread in a collective. This stays set, because the
             latest inspection may catch the thread leaving the collective just before the stall ends.
+        standstill: The kind of standstill that the last two inspections show, if any.
+        moved_ms: When the worker was last seen not to be at that standstill, or 0.
+        standstills_ms: For how long each kind of standstill was seen at most.
     """
 
     def __init__(self) -> None:
@@ -33,7 +37,36 @@ class StallInspector:
         self.waits_for_ranks = False
         self._sample: WorkerSample | None = None
         self._sample_without_stacks: WorkerSample | None = None
-        self._due_ms = timeout.FIRST_INSPECTION_MS
+        self.standstill: Standstill | None = None
+        self.moved_ms = 0
+        self.standstills_ms: dict[Standstill, int] = {}
+        self._inspected_ms: int | None = None
+
+    def due_ms(self, *, is_idle: bool) -> int:
+        """Return when the next inspection is due. A worker that uses no CPU is inspected sooner, at no cost to it."""
+        last_ms = self._inspected_ms
+        usual_ms = max(timeout.FIRST_INSPECTION_MS, (last_ms or 0) + timeout.FIRST_INSPECTION_MS // 2)
+        if not is_idle:
+            return usual_ms
+        idle_ms = (last_ms or 0) - self.moved_ms
+        return min(usual_ms, max(last_ms or 0, self.moved_ms) + max(timeout.IDLE_INSPECTION_MS, idle_ms // 2))
+
+    def record_movement(self, quiet_ms: int) -> None:
+        """Record that the worker is not at a standstill, or could not be observed."""
+        self.standstill = None
+        self.moved_ms = quiet_ms
+
+    def record_standstill(self, kind: Standstill, quiet_ms: int) -> None:
+        """Record that the worker is at a standstill. One of another kind begins anew."""
+        if self.standstill not in (None, kind):
+            self.moved_ms = quiet_ms
+        self.standstill = kind
+        self.standstills_ms[kind] = max(self.standstills_ms.get(kind, 0), quiet_ms - self.moved_ms)
+
+    @property
+    def loader_pids(self) -> list[int]:
+        """The workers of a data loader for which the main thread waited in the latest successful inspection."""
+        return [] if self._sample is None else [worker.thread_id for worker in self._sample.loader_workers]
 
     @property
     def frames(self) -> tuple[str, ...]:
@@ -52,6 +85,7 @@ class StallInspector:
         usual_places: Collection[int] | None,
         long_timeout_ms: int,
         may_be_launching: bool = False,
+        is_idle: bool = False,
     ) -> None:
         """Inspect the worker if an inspection is due.
 
@@ -63,10 +97,15 @@ class StallInspector:
             usual_places: Checksums of the code locations that normal steps visit. If None, every location is usual.
             long_timeout_ms: The hang timeout for a worker that shows activity.
             may_be_launching: Whether a worker that does not answer may be blocked in a kernel launch.
+            is_idle: Whether the worker could be at a standstill, judging by its CPU time, its phase and its GPU.
         """
-        if quiet_ms < self._due_ms:
+        if not is_idle:
+            self.record_movement(quiet_ms)
+        if quiet_ms < self.due_ms(is_idle=is_idle):
+            if self.standstill is not None:
+                self.record_standstill(self.standstill, quiet_ms)
             return
-        self._due_ms = quiet_ms + timeout.FIRST_INSPECTION_MS // 2
+        self._inspected_ms = quiet_ms
 
         sample = None
         if reader is not None:
@@ -74,6 +113,7 @@ class StallInspector:
             if stacks is not None:
                 sample = sample_worker(pid, stacks, quiet_ms)
         if sample is None:
+            self.record_movement(quiet_ms)
             # The progress page suffices to detect a wait in a collective. Other activity will show in the next sample's
             # counters, so a worker that is merely slow to respond does not restart the short timeout.
             if phase == "collective":
@@ -92,7 +132,17 @@ class StallInspector:
         self.activity = detect_activity(
             previous_sample, sample, phase=phase, usual_places=usual_places, long_timeout_ms=long_timeout_ms
         )
-        self.waits_for_ranks |= waits_in_collective(sample, phase)
+        if is_idle and usual_places is not None and self._sample is not None:
+            kind = detect_standstill(
+                self._sample, sample, phase=phase, usual_places=usual_places, long_timeout_ms=long_timeout_ms
+            )
+            if kind is None:
+                self.record_movement(quiet_ms)
+            else:
+                self.record_standstill(kind, quiet_ms)
+        if not self.waits_for_ranks and waits_in_collective(sample, phase):
+            self.waits_for_ranks = True
+            self.last_activity = None  # its own work is done, and must not excuse the rank that it waits for
         self.is_stuck = self.activity is None and self._sample is not None
         self.is_stack_unchanged = sample.main.frames == self.frames
         self._sample = sample

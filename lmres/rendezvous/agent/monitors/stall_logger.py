@@ -1,8 +1,13 @@
-"""Log where a stalled worker is, so that the user need not wait for a long hang timeout to find out."""
+"""Log where a stalled worker is, so that the user need not wait for a long hang timeout to find out.
+
+The longest pauses that end by themselves become events, for ``lmres report``.
+"""
 
 import logging
+from dataclasses import asdict
 
 from lmres.rendezvous.agent.context import rank_log_extra
+from lmres.rendezvous.agent.event_log import EventLog
 from lmres.rendezvous.agent.monitors.stall_inspector import StallInspector
 from lmres.rendezvous.agent.monitors.watched_worker import WatchedWorker
 from lmres.scout.hangs import timeout
@@ -19,15 +24,22 @@ BACKOFF_FACTOR = 4
 class StallLogger:
     """Logs long stalls of the local workers. The threshold grows with the stalls that the program has survived."""
 
-    def __init__(self, generation: int, history: StallHistory) -> None:
+    def __init__(self, generation: int, history: StallHistory, events: EventLog) -> None:
+        self._events = events
+        self._longest_pause_s: dict[str, float] = {}
         self._generation = generation
         self._history = history
         self._last_notice: dict[int, tuple[StallInspector, int]] = {}
         """The most recently logged stall of each rank, and its duration in milliseconds at that time."""
 
     def update(self, watched: WatchedWorker) -> None:
-        """Log the worker's current stall if it has lasted long enough."""
+        """Log the worker's current stall if it has lasted long enough, or the pause that has just ended."""
         rank = watched.worker.identity.rank
+        pause = watched.ended_pause
+        if pause is not None and pause.duration_s > self._longest_pause_s.get(pause.standstill, 0.0):
+            self._longest_pause_s[pause.standstill] = pause.duration_s
+            self._events.emit("pause_ended", self._generation, rank=rank, **asdict(pause))
+
         quiet_ms = watched.quiet.quiet_ms
         due_ms = min(max(timeout.AUTO_MIN_MS, 2 * self._history.longest_ms), timeout.AUTO_MAX_MS // 2)
         logged_stall, logged_quiet_ms = self._last_notice.get(rank, (None, 0))

@@ -1,7 +1,8 @@
 """Track one worker for the hang monitor: its process state, its progress, its current stall and its timeout."""
 
+import os
 import time
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from typing import Literal
 
 from lmres.gemini.protocol.limits import replication_timeout_s
@@ -24,25 +25,51 @@ from lmres.scout.hangs.report import (
     RankTiming,
     WorkerObservation,
 )
+from lmres.scout.hangs.standstill import STOPPED_PLACE
 from lmres.scout.hangs.timeout import (
     SETUP_TIMEOUT_MS,
     InactivityTimer,
     StallHistory,
     awaited_timeout_ms,
     counts_toward_history,
+    early_wait,
     resume_timeout_ms,
     short_timeout_ms,
     timeout_ms,
 )
-from lmres.system.stacks import truncate_stack
+from lmres.system.stacks import program_frame, truncate_stack
 
 _UNKNOWN_COUNT = -1
 """Placeholder for the progress count of a worker whose progress page cannot be read."""
 _RECORDER_POLL_S = 0.01
+_MS_PER_TICK = 1000 // os.sysconf("SC_CLK_TCK")
 _FLOW_WINDOW_MS = 900
 """The least time between two readings of a worker's I/O counters."""
 _STABLE_STATES = frozenset("TtZX")
 """Process states that are accepted immediately. Other states change quickly, and must be seen twice in a row."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class EarlyRestartTerms:
+    """The conditions under which a worker at a standstill is restarted before its timeout.
+
+    Attributes:
+        recovery_ms: The cost of a recovery in this run.
+        known_places: The lines that have caused an early restart before, and must not cause another.
+    """
+
+    recovery_ms: int
+    known_places: frozenset[str]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class EndedPause:
+    """A time without progress after the first step, which has ended by itself. See the event ``pause_ended``."""
+
+    step: int
+    duration_s: float
+    standstill: str
+    place: str
 
 
 class _CheckpointFlow:
@@ -88,6 +115,7 @@ class WatchedWorker:
         view: The latest successful reading of the progress page.
         state: The debounced process state, as a letter from ``/proc``.
         stall: The inspection results of the current stall.
+        ended_pause: The pause that the latest poll has found to be over, if any.
     """
 
     def __init__(
@@ -118,9 +146,12 @@ class WatchedWorker:
         self.has_exited = False
         self.is_exempt = False
         self.timeout_ms = 0
+        self.ordinary_timeout_ms = 0
+        """The timeout that would apply without an early restart."""
         self.is_awaited = False
         """Whether the long timeout counts from the last sign of activity, instead of from the last progress."""
         self.stall = StallInspector()
+        self.ended_pause: EndedPause | None = None
         self._stack_reader: StackReader | None = None
         self._has_answered = False
         self._flow = _CheckpointFlow(self._pid)
@@ -128,6 +159,10 @@ class WatchedWorker:
         self._computed_ms = 0
         """Until when in the current stall the main thread was seen computing."""
         self._raw_state = ""
+        self._polled_ms = at_ms
+        self._cpu_ms = 0
+        self._is_computing = False
+        """Whether the process has used half a core since the previous poll, all of it within the current stall."""
         self._first_step_view: PageView | None = None
         self._was_stopped = False
         """Whether the worker was stopped (SIGSTOP) during the current stall."""
@@ -146,11 +181,21 @@ class WatchedWorker:
         if not self.has_exited:
             self.has_exited = worker.exit_status() is not None or (attached is not None and attached.has_exited)
         self.is_exempt = is_exempt
-        self._update_process_state()
+        self.ended_pause = None
+        was_stopped = self.is_stopped
+        self._update_process_state(at_ms)
+        if self.is_stopped != was_stopped:
+            self.stall.record_movement(self.quiet.quiet_ms)
         self._update_progress(at_ms)
+        if at_ms - self._polled_ms > InactivityTimer.MAX_TICK_MS:  # the whole job may have been suspended
+            self.stall.record_movement(self.quiet.quiet_ms)
+        self._polled_ms = at_ms
 
-    def _update_process_state(self) -> None:
+    def _update_process_state(self, at_ms: int) -> None:
         process = read_process(self._pid)
+        if process is not None:
+            previous_ms, self._cpu_ms = self._cpu_ms, process.cpu_ticks * _MS_PER_TICK
+            self._is_computing = self._cpu_ms - previous_ms > max(3 * _MS_PER_TICK, (at_ms - self._polled_ms) // 2)
         if self.has_exited:
             raw_state = "Z"
         elif process is not None:
@@ -183,6 +228,7 @@ class WatchedWorker:
         if has_progressed:
             self.stall = StallInspector()
             self._was_stopped = False
+            self._is_computing = False
         if has_progressed or self.state == "R":
             self._computed_ms = self.quiet.quiet_ms
         if self.is_stopped:
@@ -197,9 +243,17 @@ class WatchedWorker:
             return
         if self.is_awaited and view.in_loop and not self._was_stopped:
             self._history.awaited_ms = max(self._history.awaited_ms, quiet_ms)
+        if quiet_ms:
+            for kind, duration_ms in self.stall.standstills_ms.items():
+                self._history.record_standstill(kind, duration_ms)
         if self._first_step_view is not None:
             if counts_toward_history(view.phase, stopped=self._was_stopped):
                 self._history.record(quiet_ms, self._stuck_ms(view, quiet_ms))
+                if quiet_ms >= timeout.IDLE_INSPECTION_MS and not self.stall.waits_for_ranks:
+                    kind = self.stall.standstill or ""
+                    self.ended_pause = EndedPause(
+                        step=view.step, duration_s=quiet_ms / 1000, standstill=kind, place=self._place
+                    )
         elif not self._was_stopped:
             self._history.record_startup(quiet_ms, phase=view.phase, in_loop=view.in_loop)
 
@@ -218,8 +272,13 @@ class WatchedWorker:
             return 0
         return quiet_ms - self.stall.last_activity_ms
 
-    def update_timeout(self, setting_s: float | Literal["auto"]) -> None:
-        """Recompute ``timeout_ms`` from ``detection.hang_timeout_s``, inspecting the worker during a long stall."""
+    def update_timeout(self, setting_s: float | Literal["auto"], terms: EarlyRestartTerms | None = None) -> None:
+        """Recompute ``timeout_ms``, inspecting the worker during a long stall.
+
+        Args:
+            setting_s: The policy's ``detection.hang_timeout_s``.
+            terms: The conditions of an early restart, or None if the run must not make one.
+        """
         view = self.view
         phase = view.phase if view is not None else "start"
         in_loop = view is not None and view.in_loop
@@ -259,7 +318,10 @@ class WatchedWorker:
                 usual_places=usual_places,
                 long_timeout_ms=limit_ms,
                 may_be_launching=view is not None and may_be_blocked_in_launch(phase, view.device),
+                is_idle=setting_s == "auto" and self._may_stand_still,
             )
+        elif self.state == "T" and self.steps >= timeout.SETTLED_STEPS:
+            self.stall.record_standstill("deadlock", self.quiet.quiet_ms)
 
         is_before_hang = view is not None and self._awaited_step is not None and view.step <= self._awaited_step
         self.is_awaited = setting_s == "auto" and is_before_hang and not self.is_stopped
@@ -272,6 +334,42 @@ class WatchedWorker:
             self.timeout_ms = self._automatic_timeout_ms(limit_ms, resume_ms) + restore_ms
         else:
             self.timeout_ms = (resume_ms or limit_ms) + restore_ms
+
+        self.ordinary_timeout_ms = self.timeout_ms
+        kind = self.stall.standstill
+        if terms is not None and kind is not None and not self.is_awaited and self._place not in terms.known_places:
+            wait_ms, _ = early_wait(kind, self._history, recovery_ms=terms.recovery_ms, long_ms=limit_ms)
+            self.timeout_ms = min(self.timeout_ms, self.stall.moved_ms + wait_ms)
+
+    @property
+    def _may_stand_still(self) -> bool:
+        """Whether the worker could be at a standstill, as far as is known without inspecting its threads."""
+        view = self.view
+        if view is None or self.steps < timeout.SETTLED_STEPS or self._is_computing:
+            return False
+        has_busy_device = view.device is not None and view.device.state != "idle"
+        return view.phase not in ("collective", "checkpoint_io") and not has_busy_device
+
+    @property
+    def _place(self) -> str:
+        """The line of the program at which the worker is at a standstill, without the folder, which hosts may lack."""
+        if self.stall.standstill is None:
+            return ""
+        if self.is_stopped:
+            return STOPPED_PLACE
+        frames = self.stall.frames
+        return (program_frame(frames) or "".join(frames[-1:])).rpartition("/")[2][:100] or "an unknown line"
+
+    @property
+    def next_check_ms(self) -> int | None:
+        """The time until an inspection is due or the timeout expires, or None if neither lies ahead."""
+        deadlines_ms = (self.timeout_ms, self.stall.due_ms(is_idle=self._may_stand_still))
+        return min((ms - self.quiet.quiet_ms for ms in deadlines_ms if ms > self.quiet.quiet_ms), default=None)
+
+    @property
+    def is_early(self) -> bool:
+        """Whether the worker is overdue only by the timeout of an early restart."""
+        return self.overdue and self.quiet.quiet_ms < self.ordinary_timeout_ms
 
     def _automatic_timeout_ms(self, long_ms: int, resume_ms: int | None) -> int:
         """Return the short timeout if there is evidence that the worker is stuck, and otherwise the long one."""
@@ -293,14 +391,17 @@ class WatchedWorker:
             return min(long_ms, self.stall.last_activity_ms + short_ms)
         return long_ms
 
-    def timeouts_in_force(self, setting_s: float | Literal["auto"]) -> HangTimeouts:
+    def timeouts_in_force(self, setting_s: float | Literal["auto"], terms: EarlyRestartTerms | None) -> HangTimeouts:
         """Describe the timeouts that ``update_timeout`` chooses from."""
         if self.view is None or self.steps < (timeout.SETTLED_STEPS if setting_s == "auto" else 1):
             return single_timeout(self.timeout_ms, "start")
         if setting_s != "auto":
             return single_timeout(timeout_ms(setting_s, self._history), "policy")
         return automatic_timeouts(
-            self._history, group_timeout_ms=self.view.group_timeout_ms, is_awaited=self.is_awaited
+            self._history,
+            group_timeout_ms=self.view.group_timeout_ms,
+            is_awaited=self.is_awaited,
+            recovery_ms=None if terms is None else terms.recovery_ms,
         )
 
     @property
@@ -411,6 +512,9 @@ class WatchedWorker:
             source=view.groups_source if view is not None else "counted",
             restored_batch=self.worker.reported.restored_pass.batch,
             pass_length=self.worker.reported.restored_pass.length,
+            standstill=self.stall.standstill or "",
+            place=self._place,
+            is_early=self.is_early,
         )
 
     def await_groups(self, since_ns: int, deadline_s: float) -> None:
@@ -430,6 +534,8 @@ class WatchedWorker:
         timeout_s = min(timeout_s, MAX_WAIT_S)
         if (stacks := reader.inspect(timeout_s)) is not None:
             self._has_answered = True
+            if self.overdue and self.stall.standstill is not None and self.stall.loader_pids:
+                return stacks.main.frames + reader.force_loader_stack(self.stall.loader_pids[0], timeout_s)
             return stacks.main.frames
         # A forced stack dump can crash the worker. That is acceptable for an overdue worker that is not waiting for
         # other ranks, because it is about to be stopped anyway.

@@ -7,6 +7,7 @@ from lmres.link.messages import NumericalFault
 from lmres.rendezvous.protocol.plan import Cause, FailureStreak, Fallback, Outage, Plan
 from lmres.rendezvous.protocol.planner import (
     blame,
+    early_restarts,
     fallback,
     growth,
     mismatched_hosts,
@@ -87,6 +88,8 @@ def handle_failure(rules: RecoveryRules, newest: Plan, case: RecoveryCase) -> De
     streak = blame.next_streak(newest, first_fault, case.is_conclusive, generation_ms, restore_step)
     if cause and blame.recurs_across_nodes(cause, newest, streak):
         newest = vacancies.without_strike_quarantine(newest)
+    if cause is not None and cause.places:
+        newest = early_restarts.with_hang(newest, cause, case.run_ms)
     reverted = growth.slots_to_revert(rules, newest, case)
     if not reverted and (decision := saved_size.restore(rules, newest, case)) is not None:
         return decision
@@ -100,7 +103,7 @@ def handle_failure(rules: RecoveryRules, newest: Plan, case: RecoveryCase) -> De
     failed_host_check = newest.checks_hosts and first_fault is not None and not first_fault.fit
     is_avoided = reverted or mismatched or failed_host_check  # the next plan removes the cause
     has_progress = restore_step > newest.recovery_step
-    if is_avoided or (is_network and has_progress):
+    if is_avoided or (is_network and has_progress) or (cause is not None and cause.is_early):
         choice = fallback.reset_fallback(newest)
     elif is_network or fallback.is_quorum_restart(newest, cause):
         choice = fallback.same_fallback(newest)

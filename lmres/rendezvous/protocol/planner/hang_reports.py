@@ -21,6 +21,7 @@ from lmres.scout.evidence import was_closed_by_peer
 from lmres.scout.hangs.batches import describe_different_batches
 from lmres.scout.hangs.localize import MIN_STALL_MS, HangDiagnosis, localize, localize_timeout
 from lmres.scout.hangs.report import HangReport
+from lmres.scout.hangs.wait_graph import MAX_LISTED_RANKS
 
 HANG_REPORT_TIMEOUT_MS = 2_000
 ABORT_STATUSES = (-signal.SIGABRT, 128 + signal.SIGABRT)
@@ -155,6 +156,7 @@ def to_fault(view: StoreView, newest: Plan, diagnosis: HangDiagnosis) -> Observe
     step = max((w.step for w in workers.values()), default=None)
     is_stopped = any(w.state in ("T", "t") for w in suspects)
     lowest_step = min((w.step for w in suspects), default=step)
+    timed_out = [w for w in workers.values() if 0 < w.timeout_ms <= w.quiet_ms]
     cause = Cause(
         failure_class=diagnosis.failure_class,
         node_id=node_id,
@@ -169,6 +171,8 @@ def to_fault(view: StoreView, newest: Plan, diagnosis: HangDiagnosis) -> Observe
         detect_ms=max((w.quiet_ms for w in workers.values()), default=None),
         suspects=diagnosis.suspects,
         on_way_back=not is_stopped and lowest_step is not None and lowest_step <= newest.recovery_step,
+        is_early=diagnosis.is_early or None,
+        places=tuple(sorted({w.place for w in timed_out if w.place}))[:MAX_LISTED_RANKS],
     )
     revision = first_alarm_revision(view, newest) or view.revision
     return ObservedFault("primary", revision, cause, attributed=is_attributed, is_network=diagnosis.is_network)

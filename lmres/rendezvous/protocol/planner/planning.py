@@ -176,6 +176,7 @@ def recovery_plan(
         troubles=newest.troubles,
         suspected_node=case.suspected_node,
         corrupt_nodes=tuple(sorted(corrupt_nodes - quarantined_ids)) or None,
+        early_restarts=newest.early_restarts,
         code=newest.code,
         rejected_until_step=newest.rejected_until_step,
     )
