@@ -78,7 +78,7 @@ def test_a_healthy_pause_restarts_nothing(tmp_path, how, seconds):
 
 @pytest.mark.timeout(600)
 def test_a_pause_that_looks_like_a_deadlock_costs_one_restart_and_no_strike(tmp_path):
-    with pausing(tmp_path, "alarm", PAUSE_S="12", PAUSE_AT="12 24") as run:
+    with pausing(tmp_path, "alarm", PAUSE_S="12", PAUSE_AT="18 30") as run:
         a, b = run.cluster.form("a", "b")
         wait_until("the end of the first pause", lambda: b.events("pause_ended", standstill="deadlock"), 300)
         wait_until("the longer wait", lambda: "if deadlocked or stopped, 2 min" in run.cluster.status_text())

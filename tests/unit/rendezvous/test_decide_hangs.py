@@ -27,3 +27,24 @@ def test_a_node_whose_ranks_keep_hanging_is_replaced(hung, blamed):
 
     assert [strike.node_id for strike in plans[0].strikes] == blamed
     assert [each.node_id for each in plans[1].quarantined] == blamed
+
+
+def test_an_early_restart_gives_its_strike_only_when_the_hang_is_confirmed():
+    story = watched(nodes="ab", standbys="c")
+    plans = []
+    for step, is_early in ((7, True), (12, False)):
+        head = story.newest_plan()
+        for node in head.active:
+            hung = {"phase": "user", "standstill": "deadlock", "place": "train.py:7 main", "is_early": is_early}
+            fields = hung if node.slot else {"phase": "backward", "timeout_ms": 600_000}
+            group = sightings_kit.group(10 - node.slot, 9, ranks=range(2))
+            who = {"generation": head.generation, "node_id": node.node_id, "incarnation": node.incarnation}
+            report = sightings_kit.report_of(sightings_kit.worker(node.slot, group, step=step, **fields), **who)
+            story.put(story.keys.key(HangReport, head.generation, node.node_id), report)
+        plans.append(story.commits())
+        story.forms()
+
+    early, confirmed = plans
+    assert (early.action, early.strikes, early.charged, early.streak.count) == ("restart", (), (), 0)
+    assert [each.place for each in confirmed.early_restarts] == ["train.py:7 main"]
+    assert [each.node_id for each in confirmed.quarantined] == ["b"]

@@ -316,7 +316,7 @@ def test_nothing_is_learned_from_other_phases(phase: Phase) -> None:
 
 def test_nothing_is_learned_from_a_process_that_was_stopped(monkeypatch: pytest.MonkeyPatch) -> None:
     state = ["T"]
-    monkeypatch.setattr(watched_worker, "read_process", lambda pid: SimpleNamespace(state=state[0]))
+    monkeypatch.setattr(watched_worker, "read_process", lambda pid: SimpleNamespace(state=state[0], cpu_ticks=0))
     scene = Scene(setting="auto")
     state[0] = "S"
     scene.go(1_000, 0, 1)
@@ -710,7 +710,7 @@ class Stuck(Scene):
         (58, (USUAL,), "", False),
         (62, (USUAL,), "", True),
         (62, (USUAL, None, USUAL), "", True),
-        (72, (RARE, USUAL), "", False),
+        (61, (RARE, USUAL), "", False),
         (78, (RARE, USUAL), "", True),
         (590, (USUAL, RARE), "", False),
         (590, (USUAL, USUAL, None), "", False),
@@ -815,7 +815,7 @@ def test_after_an_awaited_pause_the_timeout_is_twice_as_long_as_that_pause(monke
 def test_a_stopped_process_is_stuck_unless_a_debugger_holds_it(
     monkeypatch: pytest.MonkeyPatch, state: str, timeout_s: int
 ) -> None:
-    monkeypatch.setattr(watched_worker, "read_process", lambda pid: SimpleNamespace(state=state))
+    monkeypatch.setattr(watched_worker, "read_process", lambda pid: SimpleNamespace(state=state, cpu_ticks=0))
     assert not Stuck(monkeypatch).has_alarm_in(timeout_s - 2, None)
     assert Stuck(monkeypatch).has_alarm_in(timeout_s + 2, None)
 

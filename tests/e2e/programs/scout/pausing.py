@@ -1,7 +1,7 @@
 """DDP training in which one rank pauses or hangs: ``pausing.py HOW [RANK]``.
 
-A hang comes in step 12 of the first workers, or in the evaluation after it. A pause comes in the steps ``PAUSE_AT`` of
-all workers, and takes ``PAUSE_S``. ``SETUP_S`` delays the start.
+A hang comes in step 24 of the first workers, or at the end of their first epoch. A pause comes in the steps
+``PAUSE_AT`` of all workers, and takes ``PAUSE_S``. ``SETUP_S`` delays the start.
 """
 
 import concurrent.futures
@@ -24,7 +24,7 @@ from torch.utils.data import DataLoader
 
 HOW = sys.argv[1]
 IS_CHOSEN = os.environ["RANK"] == (sys.argv[2] if len(sys.argv) > 2 else "1")
-EPOCHS, BATCHES, HANG_STEP = int(os.environ.get("EPOCHS", "3")), 12, 12
+EPOCHS, BATCHES, HANG_STEP = int(os.environ.get("EPOCHS", "4")), 12, 24
 PAUSE_S = float(os.environ.get("PAUSE_S", "0"))
 PAUSE_AT = [int(word) for word in os.environ.get("PAUSE_AT", "").split()]
 LOCK = threading.Lock()
