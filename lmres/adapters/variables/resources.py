@@ -3,14 +3,15 @@
 A resume leaves the new process's resources as they are. An object is a resource for one of three reasons:
 
 1. It is a *handle*: a file, a socket, a thread, a process or a database connection, as its methods show.
-2. It is a part of the process's machinery: a lock, a logger, a progress bar, or torch's communicators, devices and
-   compiled code.
+2. It is a part of the process's machinery: a lock, a logger, a progress bar, a shared library, or torch's
+   communicators, devices and compiled code.
 3. It must be closed, and it holds a handle or a lock. An HTTP session and a tracker's run are of this kind, but an
    image or a table that merely has a ``close`` method is not.
 
 ``library_objects`` adds the objects whose own pickle shows that they only wrap a resource.
 """
 
+import ctypes
 import functools
 import gc
 import io
@@ -36,7 +37,7 @@ _MACHINERY = (
     *("torch.fx", "torch.jit", "torch.export", "torch.library", "torch.utils.checkpoint"),
 )
 _PRIVATE_TORCH_MODULES = ("torch._", "torch.utils._")
-_INTERPRETER_TYPES = (types.ModuleType, types.FrameType, types.TracebackType, types.CodeType)
+_INTERPRETER_TYPES = (types.ModuleType, types.FrameType, types.TracebackType, types.CodeType, ctypes.CDLL)
 _CONTAINERS = (dict, list, tuple, set, frozenset, deque)
 _NOT_SEARCHED = (type, types.FunctionType, *_INTERPRETER_TYPES)
 

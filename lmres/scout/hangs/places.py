@@ -17,8 +17,6 @@ from lmres.system.stacks import LMRES_PATH_PATTERN
 
 ANY_LINE = 0
 """Wildcard line number that matches every line of a function."""
-TAKES_LOCK = " (lock)"
-"""Follows the function's name in a second entry for each line that calls a method of a Python lock."""
 MAX_PLACES = 5_000
 """Maximum number of checksums, so that they fit into one message."""
 
@@ -62,11 +60,6 @@ def classify(stack: Sequence[str], usual: Collection[int]) -> Literal["usual lin
     if _checksum(_LINE.sub(rf":{ANY_LINE}\1", innermost)) in usual:
         return "usual function"
     return "rare"
-
-
-def takes_lock(stack: Sequence[str], usual: Collection[int]) -> bool:
-    """Return whether every step takes or releases a Python lock in the innermost line of the stack."""
-    return bool(stack) and _checksum(stack[-1] + TAKES_LOCK) in usual
 
 
 def is_idle_stack(stack: Sequence[str], usual: Collection[int]) -> bool:

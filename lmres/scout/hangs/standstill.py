@@ -71,7 +71,7 @@ def detect_standstill(
     is_timed = main.wait_left_ms is not None and main.wait_left_ms <= long_timeout_ms
     if main.wait != "lock" or is_timed or tasks:
         return "blocked" if place == "usual line" else None
-    is_python_lock = places.is_in_python_wait(main.frames) or places.takes_lock(main.frames, usual_places)
+    is_python_lock = places.is_in_python_wait(main.frames) or (main.stack is not None and main.stack.takes_lock)
     return "deadlock" if is_python_lock and place != "rare" else "blocked"
 
 

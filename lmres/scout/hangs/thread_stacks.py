@@ -25,12 +25,14 @@ class ThreadStack:
         name: The name in ``threading``. Empty for a thread that native code has started, such as autograd's.
         native_id: The thread id in the worker's PID namespace, or 0 if it is unknown.
         instruction: The bytecode offset in the innermost frame. It shows progress within one line.
+        takes_lock: For the main thread, whether its innermost line has a ``with`` or calls an ``acquire``.
     """
 
     frames: tuple[str, ...]
     name: str = ""
     native_id: int = 0
     instruction: int = 0
+    takes_lock: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

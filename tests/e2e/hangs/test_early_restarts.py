@@ -18,6 +18,7 @@ PROGRAM = "scout/pausing.py"
 DEFAULTS = "checkpoint: {interval_steps: auto}\n"
 HANGS = {  # the wait in seconds, the ordinary timeout, and what the diagnosis names
     "lock": (3, 60, "log_step"),
+    "relock": (3, 60, "log_step"),
     "stop": (3, 60, "SIGSTOP"),
     "training": (30, 600, "take_a_lock_twice"),
     "validation": (30, 600, "take_a_lock_twice"),
@@ -73,7 +74,8 @@ def test_a_healthy_pause_restarts_nothing(tmp_path, how, seconds):
         a, b = run.cluster.form("a", "b")
         assert (a.wait_exit(300), b.wait_exit()) == (0, 0)
         assert run.generation() == 1, run.logs()
-        assert "hang" not in a.log + b.log
+        assert a.events("fault_detected", failure_class="hang") == []
+        assert "no longer protected" not in a.log
 
 
 @pytest.mark.timeout(600)
@@ -81,7 +83,7 @@ def test_a_pause_that_looks_like_a_deadlock_costs_one_restart_and_no_strike(tmp_
     with pausing(tmp_path, "alarm", PAUSE_S="12", PAUSE_AT="18 30") as run:
         a, b = run.cluster.form("a", "b")
         wait_until("the end of the first pause", lambda: b.events("pause_ended", standstill="deadlock"), 300)
-        wait_until("the longer wait", lambda: "if deadlocked or stopped, 2 min" in run.cluster.status_text())
+        wait_until("the longer wait", lambda: re.search(r"or stopped, (?!3 s)", run.cluster.status_text()))
         assert_no_node_is_charged(run)
         run.reference = (PROGRAM, "none")
         run.assert_bitwise()

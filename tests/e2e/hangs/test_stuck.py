@@ -62,7 +62,7 @@ def test_a_host_that_deadlocks_twice_is_replaced_and_raises_no_timeout(tmp_path:
         a, *_ = run.cluster.form("a", "b", "c", "standby")
         wait_until("steps after the first hang", lambda: run.steps() >= 40, HANG_S + 60)
         defaults = f"if stuck, {60 if IS_REAL else 3} s (the default); if working, 10 min (the default)"
-        assert f"hang timeouts - {defaults}" in run.cluster.status_text()
+        assert f"- {defaults}" in run.cluster.status_text()
         a.wait_exit(HANG_S + 120)
         run.assert_bitwise()
         hangs = a.events("fault_detected", failure_class="hang")

@@ -6,7 +6,7 @@ import pytest
 
 from lmres.scout.hangs.activity import ThreadSample, WorkerSample
 from lmres.scout.hangs.localize import localize
-from lmres.scout.hangs.places import ANY_LINE, TAKES_LOCK, checksums
+from lmres.scout.hangs.places import ANY_LINE, checksums
 from lmres.scout.hangs.standstill import detect_standstill
 from lmres.scout.hangs.thread_stacks import ThreadStack
 from lmres.scout.hangs.timeout import StallHistory, early_wait
@@ -17,13 +17,11 @@ RARE = ("train.py:9 main", "train.py:2 evaluate")
 EVENT = ("/lib/python3.11/threading.py:327 wait",)
 PREFETCHER = ("data.py:3 prefetch",)
 PIN_MEMORY = ("/site-packages/torch/utils/data/_utils/pin_memory.py:37 do_one_step",)
-USUAL = checksums(
-    ("train.py", *site) for site in [(6, "main"), (6, "main" + TAKES_LOCK), (7, "main"), (ANY_LINE, "main")]
-)
+USUAL = checksums(("train.py", line, "main") for line in (6, 7, ANY_LINE))
 
 
 def thread(frames=None, wait="unknown", **fields):
-    stack = None if frames is None else ThreadStack(frames=frames, name="a thread")
+    stack = None if frames is None else ThreadStack(frames=frames, name="a thread", takes_lock=frames == LOCK_LINE)
     return ThreadSample(thread_id=2, stack=stack, wait=wait, **fields)
 
 

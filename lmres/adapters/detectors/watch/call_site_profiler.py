@@ -5,7 +5,6 @@ has installed a profile function, it is left in place, and no calls are recorded
 how the call sites are used.
 """
 
-import queue
 import sys
 import threading
 import time
@@ -16,13 +15,12 @@ from types import FrameType
 from lmres.adapters.detectors.watch.inspector import other_thread_stacks
 from lmres.adapters.interpose.patches import skip_compilation
 from lmres.link.messages import StepCallSites
-from lmres.scout.hangs.places import ANY_LINE, TAKES_LOCK, checksums, is_in_python_wait
+from lmres.scout.hangs.places import ANY_LINE, checksums, is_in_python_wait
 from lmres.system import linux
 
 PROFILE_INTERVAL_S = 1800.0
 PROFILED_STEPS = 2
 MAX_EVENTS = 1_000_000  # per step, about a second of profiling; the rest of the step runs at full speed
-_LOCK_TYPES = (type(threading.Lock()), type(threading.RLock()), queue.SimpleQueue)
 
 
 class CallSiteProfiler:
@@ -85,8 +83,6 @@ class CallSiteProfiler:
             sys.setprofile(None)
         elif event == "c_call":
             self._record_site(frame, frame.f_lineno)
-            if type(getattr(argument, "__self__", None)) in _LOCK_TYPES:
-                self._record_site(frame, frame.f_lineno, TAKES_LOCK)
         elif event == "call" and (caller := frame.f_back) is not None:
             self._record_site(frame, ANY_LINE)
             self._record_site(caller, caller.f_lineno)
@@ -94,9 +90,9 @@ class CallSiteProfiler:
             if sys.version_info < (3, 11):
                 _ = caller.f_locals
 
-    def _record_site(self, frame: FrameType, line: int, suffix: str = "") -> None:
+    def _record_site(self, frame: FrameType, line: int) -> None:
         code = frame.f_code
-        self._sites_by_step[-1].add((code.co_filename, line, code.co_name + suffix))
+        self._sites_by_step[-1].add((code.co_filename, line, code.co_name))
 
 
 skip_compilation(CallSiteProfiler.on_step_end.__code__, recursive=True)

@@ -10,6 +10,7 @@ signal in the main thread (``lmres.adapters.runtime.stack_file``).
 
 import _thread
 import contextlib
+import dis
 import os
 import signal
 import threading
@@ -29,6 +30,7 @@ from lmres.scout.hangs.thread_stacks import (
 from lmres.system.thread_frames import current_frames
 
 _START_TIMEOUT_S = 10.0
+_ENTERING_OPS = ("SETUP_WITH", "BEFORE_WITH", "LOAD_SPECIAL")  # Python 3.10, 3.11 to 3.13, and 3.14
 
 
 def start_inspector(
@@ -93,8 +95,17 @@ def other_thread_stacks() -> dict[int, ThreadStack]:
             name="" if thread is None else thread.name,
             native_id=getattr(thread, "native_id", None) or 0,
             instruction=frame.f_lasti,
+            takes_lock=ident == threading.main_thread().ident and _takes_lock(frame),
         )
     return stacks
+
+
+def _takes_lock(frame: FrameType) -> bool:
+    """Return whether a frame's current line enters a context or calls ``acquire``. If it blocks, that is a lock."""
+    starts = [offset for offset, _ in dis.findlinestarts(frame.f_code) if offset <= frame.f_lasti]
+    line = range(max(starts, default=0), frame.f_lasti + 1)
+    instructions = (each for each in dis.get_instructions(frame.f_code) if each.offset in line)
+    return any(each.opname in _ENTERING_OPS or each.argrepr.startswith("acquire") for each in instructions)
 
 
 def _awaited_loader_pids() -> tuple[int, ...]:

@@ -250,9 +250,9 @@ class WatchedWorker:
             if counts_toward_history(view.phase, stopped=self._was_stopped):
                 self._history.record(quiet_ms, self._stuck_ms(view, quiet_ms))
                 if quiet_ms >= timeout.IDLE_INSPECTION_MS and not self.stall.waits_for_ranks:
-                    kind = self.stall.standstill or ""
+                    standstill = self.stall.standstill or ""
                     self.ended_pause = EndedPause(
-                        step=view.step, duration_s=quiet_ms / 1000, standstill=kind, place=self._place
+                        step=view.step, duration_s=quiet_ms / 1000, standstill=standstill, place=self._place
                     )
         elif not self._was_stopped:
             self._history.record_startup(quiet_ms, phase=view.phase, in_loop=view.in_loop)

@@ -119,6 +119,8 @@ def log_step(step):
         LOCK.acquire()
         signal.setitimer(signal.ITIMER_REAL, seconds)
     with LOCK:
+        if step == HANG_STEP and hangs("relock"):
+            LOCK.acquire()
         pace(step)
 
 
