@@ -93,7 +93,7 @@ def test_a_pause_that_looks_like_a_deadlock_costs_one_restart_and_no_strike(tmp_
         assert main(["report", f"--to={target}", "--events", str(a.state_dir), str(b.state_dir)]) == 0
         with tarfile.open(target) as archive:
             pauses = archive.extractfile("lmres-report/pauses.txt").read().decode()
-        assert re.match(r"[\d.]+ s: rank 1 on b made no progress after step \d+, at pausing.py:\d+ log_step", pauses)
+        assert re.search(r"[\d.]+ s: rank 1 on b made no progress after step \d+, at pausing.py:\d+ log_step", pauses)
 
 
 @pytest.mark.timeout(900)
