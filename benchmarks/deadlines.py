@@ -120,7 +120,7 @@ def main() -> None:
         ("stopping 3 workers that ignore SIGTERM, grace 1 s", stubborn_workers(), 2.0),
     ]
     if with_etcd:
-        lease_s = Policy().heartbeat.timeout_s
+        lease_s = Policy().heartbeat.full_timeout_s
         figures.append(("longest silence of etcd, a member killed", etcd_silence(signal.SIGKILL), lease_s))
         figures.append(("longest silence of etcd, a member frozen", etcd_silence(signal.SIGSTOP), lease_s))
     show([["", "seconds", "aim: below"], *([what, f"{took_s:.2f}", f"{aim_s:g}"] for what, took_s, aim_s in figures)])

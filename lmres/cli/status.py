@@ -63,6 +63,13 @@ INTERVAL_REASONS: dict[IntervalReason, str] = {
     "bound": "checkpoint.max_interval_s limits the interval",
     "fixed": "checkpoint.interval_steps sets the interval",
 }
+SILENCE_REASONS = {
+    "floor": "the minimum",
+    "recovery": "a tenth of what a recovery costs, up to the maximum",
+    "pause": "raised by a silence that ended by itself",
+    "no_standby": "no standby is ready",
+    "many": "several hosts are silent",
+}
 _LABEL_WIDTH = 12
 
 
@@ -125,7 +132,7 @@ def _brief_lines(status: RunStatus, width: int) -> list[str]:
     if status.replicas:
         lines += _labeled("mode", format_mode(status), width)
     if status.min_nodes is not None:
-        lines += _labeled("world size", _format_world_size(status, status.min_nodes), width)
+        lines += _labeled("world size", _format_world_size(status, status.min_nodes) + _format_waits(status), width)
     code = status.code
     if code is not None and (len(code.versions) > 1 or (code.pinned is not None and code.pinned.num_differing)):
         lines += _labeled("code", format_code(code), width)
@@ -232,7 +239,10 @@ def _summary_lines(status: RunStatus, width: int) -> list[str]:
         lines += labeled("last action", f"{action} ({format_incident(status.generation)})")
         lines += labeled("", f"reason at that time: {plan.reason}")
     if status.min_nodes is not None:
-        lines.append(f"world size  {_format_world_size(status, status.min_nodes)}")
+        lines += labeled("world size", _format_world_size(status, status.min_nodes) + _format_waits(status))
+    if (timeouts := status.silence_timeouts) is not None and timeouts.longest_silence_ms:
+        longest = f"{timeouts.longest_silence_ms / 1000:g} s, of {timeouts.longest_silence_of}"
+        lines += labeled("", f"longest silence {longest}, which ended by itself")
 
     if status.code is not None:
         lines += labeled("code", format_code(status.code))
@@ -262,6 +272,20 @@ def _format_world_size(status: RunStatus, min_nodes: int) -> str:
     if status.max_nodes is not None:
         details += f"; at most {pluralize(status.max_nodes, 'node')}"
     return f"{status.world_size or '-'} ({details})"
+
+
+def _format_waits(status: RunStatus) -> str:
+    """Return a clause that says how long a silent host or replica is awaited, and why, or an empty string."""
+    timeouts = status.silence_timeouts
+    if timeouts is None or status.state in TERMINAL_STATES:
+        return ""
+    host_outcome = "counts as lost" if timeouts.host.reason == "no_standby" else "is replaced"
+    waits = ((timeouts.replica, "replica is dropped"), (timeouts.host, f"host {host_outcome}"))
+    return "".join(
+        f"; a silent {what} after {wait.ms / 1000:g} s ({SILENCE_REASONS[wait.reason]})"
+        for wait, what in waits
+        if wait is not None and wait.reason != "no_snapshot"
+    )
 
 
 def _format_replay_coverage(status: RunStatus, coverage: float) -> str:

@@ -116,7 +116,7 @@ def scoring_rules(campaign: Campaign) -> ScoringRules:
     return ScoringRules(
         ranks=ranks,
         report_only_classes=frozenset(name for name, reaction in reactions.items() if reaction == "report"),
-        settle_s=5 + max(campaign.policy.heartbeat.timeout_s, hang_s),
+        settle_s=5 + max(campaign.policy.heartbeat.full_timeout_s, hang_s),
         replica_nodes=replica_nodes,
     )
 

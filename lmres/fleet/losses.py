@@ -36,7 +36,7 @@ def detection_times(policy: Policy) -> dict[str, float]:
     A lost host is assumed to fall silent without closing its connections, as after a power failure. For a hang, the
     minimum of ``detection.hang_timeout_s: auto`` is used.
     """
-    return {"node_lost": policy.heartbeat.timeout_s, "process_crash": CRASH_DETECT_S, "hang": AUTO_MIN_MS / 1000}
+    return {"node_lost": policy.heartbeat.full_timeout_s, "process_crash": CRASH_DETECT_S, "hang": AUTO_MIN_MS / 1000}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -36,6 +36,7 @@ offset    content
 448       the event count plus 1, and the time, at which that table was last found to be current
 464       the event count plus 1, and the time, at which the main thread was last seen to wait for other ranks
 480       written by the agent: how many milliseconds the run currently waits for an unreachable node, or 0
+504       written by the agent: the shorter timeout for a silent replica that is in force, in milliseconds, or 0
 512       16 process groups, each with: the operations written to its ring buffer, entered and completed; its
           name and ranks; a ring buffer of 32 operations; the operations that the device has started, plus 1
           (0 if the group has no device operations)
@@ -97,6 +98,7 @@ SIGHTING = struct.Struct("@QQ")  # the event count plus 1, and the time, at whic
 TABLE_READ_OFFSET = 448
 WAIT_SEEN_OFFSET = 464
 OUTAGE_TIMEOUT_OFFSET = 480
+REPLICA_TIMEOUT_OFFSET = 504
 SIGHTING_LIFETIME_NS = 2_000_000_000
 
 MAX_GROUPS = 16

@@ -55,6 +55,7 @@ from lmres.rendezvous.protocol.records import (
     Ready,
     Refused,
     ResumeWarning,
+    SilenceTimeouts,
     Unprotected,
     VaultSummary,
 )
@@ -228,6 +229,8 @@ class RunStatus:
         restorable_step: The newest safe step in memory or, once the run is over, the newest step in a checkpoint.
         durable_step: The newest step in a complete checkpoint.
         stalled_s: For how long no node has ended a step, if that is unusually long.
+        silence_timeouts: With ``heartbeat.timeout_s: auto``, how long a silent ``host`` or ``replica`` is awaited and
+            why, and the longest silence that has ended by itself. None before the first safe snapshot.
         single_point_of_failure: The host of the ``tcp`` store, or None with etcd.
         code: The code versions, or None before the first plan.
         history: The steps over time, and the incidents among them.
@@ -280,6 +283,7 @@ class RunStatus:
     durable_step: int | None = None
     stalled_s: int | None = None
     risks: Risks | None = None
+    silence_timeouts: SilenceTimeouts | None = None
 
 
 def build_status(
@@ -387,6 +391,7 @@ def build_status(
         startup_cost_s=max(startup_costs_s, default=None),
         waiting_share=max((blocking_fraction(vault.overhead) for vault in vaults if vault.overhead), default=None),
         history=history,
+        silence_timeouts=view.get(SilenceTimeouts),
         restorable_step=restorable_step,
         durable_step=durable_step,
         stalled_s=state.stalled_s,

@@ -35,6 +35,7 @@ from lmres.policy.values import with_text_forms
 _DEFAULT_HEARTBEAT_S: Final = 0.5
 _HEARTBEATS_PER_S: Final = 1024
 """The rate of all heartbeats of a large run with the default interval. It takes about 0.4 cores of the store."""
+_FULL_HEARTBEAT_TIMEOUT_S: Final = 15.0
 MIN_HEARTBEATS_PER_TIMEOUT: Final = 3
 """With fewer heartbeats per timeout, one lost packet plus one delayed thread would look like a dead node."""
 
@@ -95,25 +96,31 @@ class HeartbeatPolicy(Section):
         "Time between two heartbeats of an agent. The default grows in runs with more than 512 nodes; any other value"
         " is used as it is.",
     )
-    timeout_s: Annotated[float, Meta(ge=0.03, le=MAX_SECONDS)] = setting(
-        15.0,
-        "Usual time after which a silent agent whose connections are open counts as lost; at least 3 * interval_s.",
+    timeout_s: Annotated[float, Meta(ge=0.03, le=MAX_SECONDS)] | Auto = setting(
+        AUTO,
+        "Time after which a silent host whose connections are open counts as lost; at least 3 * interval_s. auto: 15 s,"
+        " or as little as 7 s if a snapshot is safe and a standby is ready, and 5 s for a replica in quorum mode.",
     )
+
+    @property
+    def full_timeout_s(self) -> float:
+        """The timeout that applies unless ``auto`` shortens it."""
+        return _FULL_HEARTBEAT_TIMEOUT_S if self.timeout_s == "auto" else self.timeout_s
 
     def interval_for(self, nodes: int) -> float:
         """Return the seconds between two heartbeats in a run with this many active nodes."""
         if self.interval_s != _DEFAULT_HEARTBEAT_S:
             return self.interval_s
         wanted_s = max(_DEFAULT_HEARTBEAT_S, nodes / _HEARTBEATS_PER_S)
-        return min(wanted_s, self.timeout_s / MIN_HEARTBEATS_PER_TIMEOUT)
+        return min(wanted_s, self.full_timeout_s / MIN_HEARTBEATS_PER_TIMEOUT)
 
     def problems(self) -> Iterator[tuple[str, str]]:
         min_timeout_s = MIN_HEARTBEATS_PER_TIMEOUT * self.interval_s
         # Allow for rounding: 3 * 0.1 is 0.30000000000000004, but a timeout of 0.3 must be accepted.
-        if self.timeout_s < min_timeout_s * (1 - 1e-9):
+        if self.full_timeout_s < min_timeout_s * (1 - 1e-9):
             yield (
                 "timeout_s",
-                f"found {self.timeout_s:g} with interval_s {self.interval_s:g}; allowed: at least "
+                f"found {self.full_timeout_s:g} with interval_s {self.interval_s:g}; allowed: at least "
                 f"{MIN_HEARTBEATS_PER_TIMEOUT} * interval_s = {min_timeout_s:g}, so that one late heartbeat "
                 f"does not look like a dead node; raise timeout_s or lower interval_s",
             )

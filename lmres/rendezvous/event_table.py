@@ -125,6 +125,10 @@ AGENT_EVENTS = {
     "agent_refused": EventDescription(
         "another agent could not join", {"refused": "its node id", "host": "", "reason": ""}
     ),
+    "silence_ended": EventDescription(
+        "the store hears this active node again, after its longest silence so far",
+        {"duration_s": "for how long its heartbeat was overdue"},
+    ),
     "training_without_store": EventDescription(
         "the store is lost, but the group is complete and keeps training; no recovery is possible for now", {}
     ),

@@ -33,10 +33,13 @@ class TimeLimit:
     def is_expired(self) -> bool:
         return self._timer.is_expired(_now_ms())
 
+    def remaining_s(self) -> float:
+        """Return how many seconds were left at the last call of ``is_expired``."""
+        return max(0.0, self.limit_s - self._timer.silent_ms / 1000)
+
     def next_tick_s(self) -> float:
         """Return how many seconds the caller may block before it must call ``is_expired`` again."""
-        remaining_s = self.limit_s - self._timer.silent_ms / 1000
-        return max(0.0, min(self._tick_s, remaining_s))
+        return min(self._tick_s, self.remaining_s())
 
     def wait(self, wait_fn: Callable[[float], object]) -> bool:
         """Wait for a condition, and return whether it was met before the timeout expired.

@@ -15,6 +15,7 @@ from tests.sim.oracle import Violation
 from tests.sim.quorum import mutants as quorum_mutants
 from tests.sim.quorum import run as quorum_run
 from tests.sim.run import run_replay, run_resizing, run_seed, run_survivable, run_updates
+from tests.sim.short_leases import run_short_leases
 
 
 def main() -> int:
@@ -30,12 +31,14 @@ def main() -> int:
     parser.add_argument("--survivable", action="store_true", help="the seeds with a long setup and a passing error")
     parser.add_argument("--access", action="store_true", help="the seeds in which hosts ask for the secret")
     parser.add_argument("--lost-store", action="store_true", help="the seeds with lost, new and cut-off stores")
+    parser.add_argument("--short-leases", action="store_true", help="the seeds in which the lease in force changes")
     parser.add_argument("--mutant", choices=sorted(MUTANTS | quorum_mutants.MUTANTS))
     args = parser.parse_args()
     play = quorum_run.run_seed if args.quorum else partial(run_seed, everything=args.everything)
     play = run_resizing if args.resizing else run_replay if args.replay else play
     play = run_updates if args.updates else run_survivable if args.survivable else play
     play = run_access if args.access else run_lost_store if args.lost_store else play
+    play = run_short_leases if args.short_leases else play
     began, bad = time.monotonic(), 0
     for seed in range(args.seed, args.seed + args.count):
         try:

@@ -147,14 +147,14 @@ class StoreProcess(Process):
         return self.alive and self.workers is not None and self.workers.state in ("starting", "running", "hung")
 
     def _tick(self) -> None:
-        self.later(round(REPORT_SHARE * self.world.scenario.timeout_ms), self._tick)
+        group = self.agent.storeless
+        self.later(round(REPORT_SHARE * (group.lease_ms if group else self.world.scenario.timeout_ms)), self._tick)
         silent_ms = 0 if self._asking_since_ms is None else self.clock_ms - self._asking_since_ms
         self._report(silent_ms)
         if not silent_ms:
             return
         _CLOCK.monotonic = lambda: self.clock_ms / 1000
         self._fence.check(is_shut_out=self._is_shut_out)
-        group = self.agent.storeless
         is_incomplete = group is None or self.clock_ms - (group.complete_ms or 0) > READ_TIMEOUT_MS
         if silent_ms > READ_TIMEOUT_MS and is_incomplete:
             self.exit_code, self.end_reason = 75, "the store is lost"
@@ -301,7 +301,7 @@ class StoreWorld(World):
 
     def __init__(self, seed: int, *, trace: bool = False) -> None:
         self.chance = random.Random(f"lost store {seed}")
-        super().__init__(seed, scenario=_scenario_of(self.chance), trace=trace)
+        super().__init__(seed, scenario=self.draw_scenario(self.chance), trace=trace)
         for part in (self.cluster, self.links, self.hangs, self.findings):
             part.on = False
         self.states.on = True
@@ -316,6 +316,9 @@ class StoreWorld(World):
         self.blocked: set[str] = set()
         self.sights: set[str] = set()
         self._tokens: list[str] = []
+
+    def draw_scenario(self, chance: random.Random) -> Scenario:
+        return _scenario_of(chance)
 
     def number_of(self, token: str) -> int:
         if token not in self._tokens:
@@ -481,13 +484,18 @@ def _schedule(world: StoreWorld) -> None:
 def run_lost_store(seed: int, *, trace: bool = False) -> StoreWorld:
     """Run one seed to its end. Raises Violation."""
     world = StoreWorld(seed, trace=trace)
+    play(world, _schedule)
+    world.oracle.at_end()
+    return world
+
+
+def play(world: StoreWorld, schedule: Callable[[StoreWorld], None]) -> None:
+    """Start the agents, and run the faults that ``schedule`` plans and the calm phase after them."""
     with mock.patch.object(driver, "time", _CLOCK):
         for number in range(world.scenario.agents):
             world.after(world.chance.randint(0, 500), lambda number=number: world.launch(f"n{number}"))
-        _schedule(world)
+        schedule(world)
         world.run(world.scenario.safety_ms, lambda: False)
         world.log("-- faults stop --")
         world.calm, world.sides, world.blocked = True, {}, set()
         world.run(world.now_ms + world.scenario.patience_ms, lambda: not world.living())
-    world.oracle.at_end()
-    return world

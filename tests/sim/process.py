@@ -258,7 +258,7 @@ class Process:
             succeeded=self.succeeded,
             restarts_left=self.restarts_left,
             master_port=self._port,
-            lease=Lease(incarnation="", counter=0, step=self.step, timeout_ms=self.longer_timeout_ms),
+            lease=self._lease(),
             reports=(*self.banned, *self.faults, *(fact for fact in more if fact is not None), *peer_losses),
             inventory=self.holdings,
             notice=self.notice,
@@ -269,6 +269,9 @@ class Process:
         self.round_run = self.world.oracle.run_number
         self._round = self.agent.run_cycle(inputs)
         self._ask(None)
+
+    def _lease(self) -> Lease:
+        return Lease(incarnation="", counter=0, step=self.step, timeout_ms=self.longer_timeout_ms)
 
     def _ask(self, result: TxnResult | None) -> None:
         assert self._round is not None

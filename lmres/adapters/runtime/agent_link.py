@@ -336,10 +336,19 @@ def agent_pid() -> int:
 
 def outage_timeout_s() -> float:
     """Return how long the agents currently wait for an unreachable node, or 0 if the heartbeat timeout applies."""
+    return _read_timeout_s(layout.OUTAGE_TIMEOUT_OFFSET)
+
+
+def replica_timeout_s() -> float:
+    """Return the shorter timeout for a silent replica that is in force, or 0 if the full timeout applies."""
+    return _read_timeout_s(layout.REPLICA_TIMEOUT_OFFSET)
+
+
+def _read_timeout_s(offset: int) -> float:
     session = current()
     if session is None:
         return 0.0
-    (timeout_ms,) = layout.WORD.unpack_from(session.page, layout.OUTAGE_TIMEOUT_OFFSET)
+    (timeout_ms,) = layout.WORD.unpack_from(session.page, offset)
     return float(timeout_ms / 1000)
 
 

@@ -358,7 +358,7 @@ class LaneCorruptionDetector:
     def before_donation(self, step: int) -> None:
         """Compare the replicas before healing, so that a joining replica does not receive a corrupted state."""
         if self._policy.reactions.corruption == "replace":
-            self._compare(step, self._policy.heartbeat.timeout_s)
+            self._compare(step, self._policy.heartbeat.full_timeout_s)
 
     def _compare(self, step: int, timeout_s: float) -> None:
         """Send this rank's digests for ``step``, and evaluate the lane's digests if they arrive within the timeout."""

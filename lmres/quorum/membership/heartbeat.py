@@ -23,6 +23,11 @@ from lmres.system.oom_score import CRITICAL_SCORE, set_oom_score
 from lmres.system.sockets import LISTEN_BACKLOG
 from lmres.system.time_limit import TimeLimit
 
+RECONNECT_S = 4 * INTERVAL_S
+"""A monitor replaces a connection that has been silent for this long. After an outage, TCP's backoff can keep the old
+connection silent for as long again.
+"""
+_MIN_CONNECT_S = 0.05
 _LOCAL_ERRNOS = errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM
 _SCRIPT_PATH = Path(__file__).with_name("heartbeat_main.py")
 
@@ -88,6 +93,7 @@ class HeartbeatMonitor:
         timeout_s: How long the process may send no heartbeat.
         on_death: Called with a reason when the process exits, and each time the timeout expires.
         extended_timeout_s: Returns a timeout that applies instead of ``timeout_s`` if it is longer.
+        short_timeout_s: Returns a timeout that currently replaces ``timeout_s``, or 0. Called with each heartbeat.
     """
 
     def __init__(
@@ -96,11 +102,15 @@ class HeartbeatMonitor:
         timeout_s: float,
         on_death: Callable[[str], None],
         extended_timeout_s: Callable[[], float] = lambda: 0.0,
+        short_timeout_s: Callable[[], float] = lambda: 0.0,
     ) -> None:
         self.address = address
         self._timeout_s = timeout_s
         self._extended_timeout_s = extended_timeout_s
+        self._short_timeout_s = short_timeout_s
         self._on_death = on_death
+        self._silence = TimeLimit(self._current_timeout_s())
+        self._expired_s = 0.0  # the sum of the timeouts that have expired since the last heartbeat
         self._connection: socket.socket | None = None
         self._is_closed = False
         threading.Thread(target=self._watch, name="lmres-watch", daemon=True).start()
@@ -111,42 +121,59 @@ class HeartbeatMonitor:
             with contextlib.suppress(OSError):
                 self._connection.shutdown(socket.SHUT_RDWR)
 
+    def _current_timeout_s(self) -> float:
+        return self._short_timeout_s() or self._timeout_s
+
     def _watch(self) -> None:
-        silence = TimeLimit(self._timeout_s)
         exit_reason = ""
-        silent_s = 0.0  # the sum of the timeouts that expired since the last heartbeat
         while not exit_reason and not self._is_closed:
             try:
-                with silence.running():
-                    connection = _connect(self.address, self._timeout_s)
+                with self._silence.running():
+                    connect_timeout_s = min(RECONNECT_S, self._silence.remaining_s() + _MIN_CONNECT_S)
+                    connection = _connect(self.address, connect_timeout_s)
                 with connection:
                     self._connection = connection
-                    poller = select.poll()
-                    poller.register(connection, select.POLLIN)
-                    while not self._is_closed and silence.wait(lambda wait_s: poller.poll(wait_s * 1000)):  # noqa: B023
-                        received = connection.recv(64)
-                        if not received:
-                            exit_reason = "its process exited"
-                            break
-                        if received != RECONNECT_BYTE:
-                            silence.restart()
-                            silent_s = 0.0
-                        if received.endswith(RECONNECT_BYTE):
-                            break
+                    if not self._receive(connection):
+                        exit_reason = "its process exited"
             except ConnectionError as error:
                 exit_reason = f"its process exited ({error.strerror or error})"
             except OSError as error:
                 if error.errno in _LOCAL_ERRNOS:
-                    silence.restart()
+                    self._silence.restart()
                 if not isinstance(error, TimeoutError):
                     time.sleep(INTERVAL_S)
 
-            if not exit_reason and silence.is_expired():
-                silent_s += self._timeout_s
-                if silent_s >= self._extended_timeout_s() and not self._is_closed:
-                    # Keep watching afterwards, because the process may resume.
-                    self._on_death(f"its process sent no heartbeat for {silent_s:.1f} s")
-                silence.restart()
+            if not exit_reason and self._silence.is_expired():
+                self._on_timeout()
 
         if not self._is_closed:
             self._on_death(exit_reason)
+
+    def _receive(self, connection: socket.socket) -> bool:
+        """Receive heartbeats until the connection must be replaced. Return False if the process has closed it."""
+        poller = select.poll()
+        poller.register(connection, select.POLLIN)
+        received_s = time.monotonic()
+        while not self._is_closed:
+            if not poller.poll(self._silence.next_tick_s() * 1000):
+                if self._silence.is_expired() or time.monotonic() - received_s >= RECONNECT_S:
+                    break
+                continue
+            received = connection.recv(64)
+            if not received:
+                return False
+            received_s = time.monotonic()
+            if received != RECONNECT_BYTE:
+                self._silence = TimeLimit(self._current_timeout_s())
+                self._expired_s = 0.0
+            if received.endswith(RECONNECT_BYTE):
+                break
+        return True
+
+    def _on_timeout(self) -> None:
+        """Report the silence, unless the timeout has become longer meanwhile. The process is watched further."""
+        self._expired_s += self._silence.limit_s
+        remaining_s = self._current_timeout_s() - self._expired_s
+        if remaining_s <= 0 and self._expired_s >= self._extended_timeout_s() and not self._is_closed:
+            self._on_death(f"its process sent no heartbeat for {self._expired_s:.1f} s")
+        self._silence = TimeLimit(remaining_s if remaining_s > 0 else self._current_timeout_s())

@@ -392,7 +392,11 @@ class Membership:
             address = successor.heartbeat_address(self.rank)
             on_death = partial(self.remove, successor)
             self._monitor = HeartbeatMonitor(
-                address, self._heartbeat_timeout_s, on_death, partial(self._eviction_timeout_s, address)
+                address,
+                self._heartbeat_timeout_s,
+                on_death,
+                partial(self._eviction_timeout_s, address),
+                agent_link.replica_timeout_s,
             )
             if self._closed.is_set():  # a concurrent ``leave`` may have missed the new monitor
                 self._monitor.close()

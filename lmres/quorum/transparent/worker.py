@@ -221,7 +221,7 @@ def _connect_replicas(
         keys,
         settings.address,
         config,
-        timeout_s=settings.policy.heartbeat.timeout_s,
+        timeout_s=settings.policy.heartbeat.full_timeout_s,
         takes_over=True,
         ports=settings.ports,
         secret_file=settings.store.secret_file,

@@ -35,7 +35,7 @@ from lmres.rendezvous import torch_agent
 from lmres.rendezvous.agent.code.keeper import CodeKeeper
 from lmres.rendezvous.agent.connect import StoreConnection, new_incarnation
 from lmres.rendezvous.agent.context import AgentContext, now_ms, start_thread
-from lmres.rendezvous.agent.driver import LEAVE_TIMEOUT_S, CycleDriver, LeaseFence, StoreWatch
+from lmres.rendezvous.agent.driver import LEAVE_TIMEOUT_S, PROBE_LEASE_FRACTION, CycleDriver, LeaseFence, StoreWatch
 from lmres.rendezvous.agent.event_log import EventLog
 from lmres.rendezvous.agent.lifecycle import AgentState, Lifecycle
 from lmres.rendezvous.agent.master_port import MasterPort
@@ -54,7 +54,7 @@ from lmres.rendezvous.agent.vault_controller import STORE_OUTAGE, VaultControlle
 from lmres.rendezvous.agent.vault_supervisor import durable_directory
 from lmres.rendezvous.agent.worker_group import WorkerGroup
 from lmres.rendezvous.options import AgentOptions
-from lmres.rendezvous.protocol import control_cycle
+from lmres.rendezvous.protocol import control_cycle, silent_hosts
 from lmres.rendezvous.protocol.agent import Agent
 from lmres.rendezvous.protocol.control_cycle import AgentExit, CycleInputs, CycleOutcome, FreezeVault
 from lmres.rendezvous.protocol.exiting import are_peers_exiting
@@ -71,7 +71,15 @@ from lmres.rendezvous.protocol.planner.preemption import (
     has_stopped_itself,
 )
 from lmres.rendezvous.protocol.planner.resume import Checkpointing, next_suspect_ranges
-from lmres.rendezvous.protocol.records import Evidence, Lease, LossCurve, ProgressPoint, SaveOrder, SignalDelivery
+from lmres.rendezvous.protocol.records import (
+    Evidence,
+    Lease,
+    LossCurve,
+    ProgressPoint,
+    SaveOrder,
+    SignalDelivery,
+    SilenceTimeouts,
+)
 from lmres.rendezvous.protocol.stalls import StallClock
 from lmres.rendezvous.protocol.store_cache import NUM_DECIDERS
 from lmres.rendezvous.protocol.storeless import VALID_SHARE, GroupState, StorelessGroup
@@ -139,7 +147,7 @@ class ControlLoop:
 
         # The only node of a run cannot be replaced, so its workers may keep training while the agent is starved.
         is_only_node = options.max_nodes == 1 and connection.server is not None
-        guardian_timeout_s = math.inf if is_only_node else effective_policy.heartbeat.timeout_s
+        guardian_timeout_s = math.inf if is_only_node else effective_policy.heartbeat.full_timeout_s
         context = AgentContext(
             run_id=options.run_id,
             policy=effective_policy,
@@ -212,6 +220,7 @@ class ControlLoop:
         self._vault_plan: VaultPlan | None = None  # Derived from the plan in ``outcome``.
         self._control_thread = threading.Thread()
         self._lease_timeout_ms: int | None = None
+        self._short_timeout_s: float | None = None  # The shorter lease that this agent acknowledges.
         self._workers_plan: Plan | None = None
         self._required_step = 0
         self._stalls = StallClock(now_ms())
@@ -490,10 +499,11 @@ class ControlLoop:
         store = self._connection.store
         heartbeat = self.context.policy.heartbeat
         fence = LeaseFence(
-            timeout_s=heartbeat.timeout_s,
+            timeout_s=heartbeat.full_timeout_s,
             is_cut_off=lambda timeout_ms: store.is_cut_off(timeout_ms=timeout_ms),
             on_fence=self._fence_workers,
             only_group_s=self._only_group_s,
+            short_timeout_s=lambda: self._short_timeout_s,
         )
         driver = CycleDriver(
             agent=self.context.agent,
@@ -503,7 +513,7 @@ class ControlLoop:
             endpoint=self._options.endpoint,
             read_timeout_s=self._options.read_timeout_s,
             heartbeat_interval_s=heartbeat.interval_for(self._options.min_nodes),
-            heartbeat_timeout_s=heartbeat.timeout_s,
+            heartbeat_timeout_s=heartbeat.full_timeout_s,
             complete_s=lambda: self._storeless.complete_s,
             expects_new_store=self._expects_new_store,
             on_outage=self._on_outage,
@@ -518,11 +528,37 @@ class ControlLoop:
             self._storeless.asking_since_ms = now_ms()
             outcome, inputs = driver.run_cycle()
             self._storeless.asking_since_ms = None
+            self._record_silence(outcome)
             self._apply_outcome(outcome)
             on_cycle(outcome, inputs)
             if inputs.leave is not None:
                 return
             self._lifecycle.sleep(outcome.next_cycle_ms / 1000)
+
+    def _record_silence(self, outcome: CycleOutcome) -> None:
+        agent = self.context.agent
+        if agent.silences.on_cycle(agent.view, now_ms(), has_slot=outcome.slot is not None):
+            duration_s = (agent.silences.longest_ms or 0) / 1000
+            self.context.events.emit("silence_ended", agent.view.generation, duration_s=duration_s)
+
+    def _apply_timeouts(self) -> int | None:
+        """Pass the timeouts in force to the fence, the guardian and the workers. Return the revision to acknowledge."""
+        view = self.context.agent.view
+        short_timeout = silent_hosts.short_timeout(view) if self.outcome and self.outcome.slot is not None else None
+        short_ms, revision = short_timeout or (None, None)
+        timeouts = (self._longer_timeout_ms(), short_ms and short_ms / 1000)
+        if timeouts != (self._lease_timeout_ms, self._short_timeout_s):
+            self._lease_timeout_ms, self._short_timeout_s = timeouts
+            self._send_guardian_heartbeat()
+
+        if self.context.is_quorum_mode:  # Replicas evict each other without their agents.
+            record = view.get(SilenceTimeouts)
+            replica_ms = record.replica.ms if record is not None and record.replica is not None else 0
+            if self._storeless.silent_ms >= silent_hosts.LATE_MS:  # This host can be the one that is cut off.
+                replica_ms = 0
+            for worker in self.workers.current:
+                worker.progress.set_silence_timeouts(outage_ms=self._lease_timeout_ms or 0, replica_ms=replica_ms)
+        return revision
 
     def _collect_inputs(self) -> CycleInputs:
         """Collect this node's current state and reports for the next control cycle."""
@@ -535,12 +571,7 @@ class ControlLoop:
         clock_s = round(time.time(), 3)
         if outcome is not None and outcome.slot == 0 and not outcome.group:
             self._progress_history = with_progress_point(self._progress_history, clock_s, step)
-        if (timeout_ms := self._longer_timeout_ms()) != self._lease_timeout_ms:
-            self._lease_timeout_ms = timeout_ms
-            self._send_guardian_heartbeat()
-        if self.context.is_quorum_mode:  # Replicas evict each other without their agents.
-            for worker in workers.current:
-                worker.progress.set_outage_timeout(timeout_ms or 0)
+        timeout_revision = self._apply_timeouts()
 
         return CycleInputs(
             now_ms=now_ms(),
@@ -568,6 +599,9 @@ class ControlLoop:
                 facts=workers.status_facts or None,
                 worker_pids=tuple(worker.pid for worker in workers.current) or None,
                 timeout_ms=self._lease_timeout_ms,
+                timeout_revision=timeout_revision,
+                longest_silence_ms=self.context.agent.silences.longest_ms,
+                recovery_s=self.context.recovery_cost.ms // 1000 if workers.generation else None,
                 hang_timeouts=detectors.hang_timeouts,
                 is_exiting=workers.is_exiting or None,
                 stalled_s=self._stalls.stalled_s(now_ms()) if workers.alive and not workers.stopping else None,
@@ -923,12 +957,13 @@ class ControlLoop:
 
     def _send_guardian_heartbeats(self) -> None:
         heartbeat = self.context.policy.heartbeat
-        interval_s = min(heartbeat.interval_for(nodes=1), heartbeat.timeout_s / 4)  # these do not reach the store
+        interval_s = min(heartbeat.interval_for(nodes=1), heartbeat.full_timeout_s / 4)  # these do not reach the store
         while not self._guardian_closed.wait(interval_s):
             self._send_guardian_heartbeat()
 
     def _send_guardian_heartbeat(self) -> None:
-        frozen_s = self.context.guardian.heartbeat((self._lease_timeout_ms or 0) / 1000)
+        short_s = (self._short_timeout_s or 0) * (VALID_SHARE + PROBE_LEASE_FRACTION)  # when the fence would act
+        frozen_s = self.context.guardian.heartbeat((self._lease_timeout_ms or 0) / 1000, short_s)
         if frozen_s is not None:
             log.warning("this agent was frozen for %.1f s, so its guardian process killed the workers", frozen_s)
 

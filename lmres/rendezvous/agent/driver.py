@@ -70,6 +70,8 @@ class LeaseFence:
     """Stops the workers. Receives the seconds since the last acknowledged heartbeat."""
     only_group_s: Callable[[], float] = lambda: -math.inf
     """Returns the latest monotonic time at which the only possible group was complete without the store."""
+    short_timeout_s: Callable[[], float | None] = lambda: None
+    """Returns the shorter lease that this agent's heartbeats acknowledge, if any (``protocol/silent_hosts.py``)."""
     _lease_s: float = 0.0
     """The longer timeout that the other agents are certain to have read in the lease, or 0."""
     _heartbeat_sent_s: float | None = None
@@ -88,9 +90,14 @@ class LeaseFence:
 
     def cap_wait_ms(self, wait_ms: int) -> int:
         """Shorten a request timeout or a backoff delay, so that ``check`` runs before the lease expires."""
-        if self._heartbeat_sent_s is None or self._has_probed:
+        if self._heartbeat_sent_s is None:
             return wait_ms
-        return min(wait_ms, max(MIN_REQUEST_TIMEOUT_MS, self._remaining_ms(self._heartbeat_sent_s)))
+        remaining_ms = self._remaining_ms(self._heartbeat_sent_s)
+        if not self._has_probed:
+            return min(wait_ms, max(MIN_REQUEST_TIMEOUT_MS, remaining_ms))
+        # The network can fail again right after a probe, so probes follow each other closely until the lease expires.
+        has_expired = -remaining_ms > self._share_ms(1 - VALID_SHARE)
+        return wait_ms if has_expired else min(wait_ms, self._share_ms(PROBE_LEASE_FRACTION))
 
     def check(self, *, is_shut_out: bool = False) -> None:
         """Stop the workers if the lease is about to expire and this host is partitioned. Call after failed requests.
@@ -102,16 +109,19 @@ class LeaseFence:
             self._has_probed = False
             return
         self._has_probed = True
-        probe_timeout_ms = max(1, round(self.timeout_s * PROBE_LEASE_FRACTION * 1000))
-        is_cut_off = is_shut_out or self.is_cut_off(probe_timeout_ms)
+        is_cut_off = is_shut_out or self.is_cut_off(self._share_ms(PROBE_LEASE_FRACTION))
         if is_cut_off and self._remaining_ms(self._heartbeat_sent_s) < MIN_REQUEST_TIMEOUT_MS:
             self.on_fence(time.monotonic() - self._heartbeat_sent_s)
 
+    def _share_ms(self, share: float) -> int:
+        """Return a share of the lease in force."""
+        return max(1, round((self.short_timeout_s() or self.timeout_s) * share * 1000))
+
     def _remaining_ms(self, sent_s: float) -> int:
         """Return the time that remains for requests until the partition probe is due."""
-        extra_s = max(0.0, self._lease_s - self.timeout_s)
-        renewed_s = max(sent_s + extra_s, self.only_group_s())
-        return round((renewed_s + self.timeout_s * VALID_SHARE - time.monotonic()) * 1000)
+        extra_s = 0.0 if self.short_timeout_s() else max(0.0, self._lease_s - self.timeout_s)
+        due_s = sent_s + extra_s + self._share_ms(VALID_SHARE) / 1000
+        return round((max(due_s, self.only_group_s() + self.timeout_s * VALID_SHARE) - time.monotonic()) * 1000)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

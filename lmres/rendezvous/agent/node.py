@@ -146,7 +146,7 @@ class AgentNode:
             options,
             client_id=new_incarnation(),
             state_dir=state_dir,
-            heartbeat_timeout_s=self.policy.heartbeat.timeout_s,
+            heartbeat_timeout_s=self.policy.heartbeat.full_timeout_s,
             secrets=secrets,
             job_hosts=self._extensions.job_hosts,
         )
@@ -175,7 +175,7 @@ class AgentNode:
             directory=directory,
             wake=self._lifecycle.wake,
         )
-        self._site.run(self.events, heartbeat_timeout_s=self.policy.heartbeat.timeout_s)
+        self._site.run(self.events, heartbeat_timeout_s=self.policy.heartbeat.full_timeout_s)
 
         self._lifecycle.enter(AgentState.STARTING)
         self._log_startup(connection)

@@ -50,7 +50,7 @@ class StorelessLink:
         self.asking_since_ms: int | None = None
         self._context = context
         self._get_workers = get_workers
-        self._timeout_s = context.policy.heartbeat.timeout_s
+        self._timeout_s = context.policy.heartbeat.full_timeout_s
         self._lock = threading.Lock()
         self._is_closed = threading.Event()
 
@@ -76,7 +76,8 @@ class StorelessLink:
             if group is not None:
                 self._report(group)
             is_store_silent = self.asking_since_ms is not None
-            delay_s = self._timeout_s * (REPORT_SHARE if is_store_silent else CONFIRM_SHARE / 2)
+            lease_s = self._timeout_s if group is None else group.lease_ms / 1000
+            delay_s = lease_s * (REPORT_SHARE if is_store_silent else CONFIRM_SHARE / 2)
 
     def _report(self, group: StorelessGroup) -> None:
         had_succeeded = group.state.has_succeeded

@@ -14,7 +14,7 @@ from operator import attrgetter
 
 from lmres.errors import ExitCode
 from lmres.gemini.protocol.inventory import SnapshotInventory
-from lmres.rendezvous.protocol import control_cycle, cut_off, records
+from lmres.rendezvous.protocol import control_cycle, cut_off, records, silent_hosts
 from lmres.rendezvous.protocol.control_cycle import (
     AgentExit,
     AgentSettings,
@@ -111,6 +111,7 @@ class Agent:
         self.joiner = RunJoiner(self.cache, config, new_incarnation, process_is_dead, settings.may_overlap_previous_run)
         self.decider = Decider(settings, self.cache)
         self.peer_losses = PeerLossTracker()
+        self.silences = silent_hosts.SilenceMeter(config.heartbeat_interval_ms)
         self.preemption = PreemptionState(cache=self.cache, store_exits_with_agent=settings.store_exits_with_agent)
         self.removal = RecordPruner(cache=self.cache)
         self.restorer = RunRestorer(self.cache, new_incarnation)
@@ -236,6 +237,8 @@ class Agent:
             return False
         if next(self._lost_members(inputs.now_ms), None) is not None or self.cache.leases.cut_off_ms(inputs.now_ms):
             return False
+        if self._due_timeouts(inputs.now_ms) is not None:
+            return False
         return self._next_cycle_ms(inputs.now_ms) == cycle.outcome.next_cycle_ms
 
     def _rejoin(self, inputs: CycleInputs) -> StoreRequests:
@@ -265,6 +268,8 @@ class Agent:
         if not self.restorer.is_settling:
             is_fenced = self.settings.quorum is None
             group.is_only_group = is_fenced and is_only_possible_group(self.view, self.settings.recovery)
+        short_timeout = silent_hosts.short_timeout(self.view)
+        group.short_timeout_ms = short_timeout[0] if short_timeout is not None else None
         group.parent = self.view.member(group.parent_id or "") or group.parent
         self.storeless = group
         return True
@@ -293,6 +298,8 @@ class Agent:
         yield from self._withdraw_pause_report(inputs)
         yield from cache.repair_immutable_records()
 
+        if (timeouts := self._due_timeouts(inputs.now_ms)) is not None:
+            yield from cache.compare_and_set(timeouts)
         yield from self._detect_lost_members(inputs)
         yield from cache.publish_first_deciders()
         yield from self.joiner.leave_if_too_many()
@@ -448,6 +455,13 @@ class Agent:
             return
         formed_key = self.keys.record_key(_make_formed_record(self.group, generation))
         yield from self.cache.write(self.cache.put_op(record), compares=(self.view.compare_unchanged(formed_key),))
+
+    def _due_timeouts(self, now_ms: int) -> records.SilenceTimeouts | None:
+        if not self.cache.has_all_leases or self.restorer.is_settling:
+            return None
+        has_replicas = self.settings.quorum is not None
+        leases = self.cache.leases
+        return silent_hosts.due_timeouts(self.view, leases, self.me.node_id, now_ms, has_replicas=has_replicas)
 
     def _detect_lost_members(self, inputs: CycleInputs) -> StoreRequests:
         """Declare each watched member lost whose lease has expired or whose death is confirmed by witnesses."""

@@ -334,6 +334,7 @@ def describe_config_mismatch(node_config: RunConfig, run_config: RunConfig | Non
         "elastic": "elastic_min_nodes and elastic_standbys",
         "heartbeat_interval_ms": "heartbeat.interval_s (ms)",
         "heartbeat_timeout_ms": "heartbeat.timeout_s (ms)",
+        "has_auto_timeout": "heartbeat.timeout_s is auto",
     }
     node_has = f"{node_config.written_by} has"
     run_has = "the run has"

@@ -70,6 +70,7 @@ class LeaseTable:
         disconnected: The nodes whose connection an agent has seen close since their last heartbeat.
         spared: The nodes whose lease does not expire (``cut_off.py``).
         safe_nodes: The nodes whose last lease reports a safe snapshot.
+        short_timeout: A shorter timeout, and the revision that a lease must acknowledge for it (``silent_hosts.py``).
     """
 
     interval_ms: int
@@ -78,6 +79,7 @@ class LeaseTable:
     disconnected: Collection[str] = ()
     spared: Collection[str] = ()
     safe_nodes: set[str] = field(default_factory=set)
+    short_timeout: tuple[int, int] | None = None
     _leases: dict[str, ObservedLease] = field(default_factory=dict)
     _last_read_ms: int | None = None
     _offline_ms: int = 0
@@ -172,6 +174,10 @@ class LeaseTable:
         if node_id in self.disconnected:
             return min(self.timeout_ms, DISCONNECTED_INTERVALS * self.interval_ms)
         seen = self.last_seen(node_id)
+        if self.short_timeout is not None and seen.has_changed:
+            short_ms, revision = self.short_timeout
+            if seen.lease.timeout_revision == revision:
+                return short_ms
         if self.allows_longer_timeouts and seen.has_changed:
             return max(self.timeout_ms, seen.lease.timeout_ms or 0)
         return self.timeout_ms

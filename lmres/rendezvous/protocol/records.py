@@ -33,6 +33,7 @@ from lmres.rendezvous.protocol.plan import ActiveNode, Cause, Plan
 from lmres.scout.hangs.in_force import HangTimeouts
 from lmres.scout.hangs.report import HangReport, RankTiming
 from lmres.scout.health.pairs import PairCheck
+from lmres.scout.waits import WaitReason
 from lmres.store.api import ROOT
 from lmres.system.option_names import OptionNames, names_for
 
@@ -230,6 +231,7 @@ class RunConfig:
         elastic: The size limits, or None if the run is not elastic.
         restarts_without_state: The maximum number of restarts that restore no snapshot, or None for no limit (see
             ``planner/restart_budget.py``).
+        has_auto_timeout: Whether ``SilenceTimeouts`` can shorten ``heartbeat_timeout_ms``.
     """
 
     min_nodes: int
@@ -244,6 +246,7 @@ class RunConfig:
     token: str = ""
     elastic: ElasticRange | None = None
     restarts_without_state: int | None = None
+    has_auto_timeout: bool | None = None
 
     @property
     def is_from_lmres_run(self) -> bool:
@@ -804,6 +807,37 @@ class Lease:
     """True while killed workers are still releasing their memory (see ``lmres.rendezvous.workers.slow_exit``)."""
     stalled_s: int | None = None
     """For how long no step has ended, if that is unusually long (see ``stalls.py``)."""
+    timeout_revision: int | None = None
+    """The revision of the ``SilenceTimeouts`` by whose short timeout this agent stops its workers if it is cut off."""
+    longest_silence_ms: int | None = None
+    """For how long this agent's heartbeat has been overdue, at most (see ``silent_hosts.py``)."""
+    recovery_s: int | None = None
+    """The cost of a recovery, as this agent has measured or estimated it."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class SilenceTimeout:
+    """How long a silence is awaited, and what has determined that."""
+
+    ms: int
+    reason: WaitReason | Literal["no_snapshot", "no_standby", "many"]
+
+
+@store_record("ctl/silence-timeouts")
+class SilenceTimeouts:
+    """The timeouts in force under ``heartbeat.timeout_s: auto``, from the first safe snapshot on (``silent_hosts.py``).
+
+    Attributes:
+        host: After this silence, an active node is declared lost.
+        replica: In quorum mode, after this silence the other replicas continue without a replica.
+        longest_silence_ms: The longest silence of an active node that has ended by itself, or 0.
+        longest_silence_of: That node.
+    """
+
+    host: SilenceTimeout
+    replica: SilenceTimeout | None = None
+    longest_silence_ms: int = 0
+    longest_silence_of: str = ""
 
 
 @store_record("reg/gone/{node_id}")

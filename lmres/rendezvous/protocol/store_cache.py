@@ -44,6 +44,7 @@ from lmres.rendezvous.protocol.records import (
     RunKeys,
 )
 from lmres.rendezvous.protocol.roster import NON_ROSTER_TYPES, apply_roster, usable_roster
+from lmres.rendezvous.protocol.silent_hosts import short_timeout
 from lmres.rendezvous.protocol.vault_commands import inventories_to_fetch
 from lmres.rendezvous.protocol.view import REPORT_PAGE_SIZE, StoredRecord, StoreView
 from lmres.store.api import Compare, DeletePrefix, Get, Op, Put, Range, StoreEntry, Txn, TxnResult
@@ -258,6 +259,8 @@ class StoreCache:
         is_first_read = not self.view.stored
         for entries in result.reads[: len(reads)]:
             self.view.apply(entries, result.revision)
+        # Only an agent that watches all leases would notice that many hosts are silent.
+        self.leases.short_timeout = short_timeout(self.view) if self.has_all_leases else None
         self._seen_decider_revisions = decider_revisions
         self._has_unread_changes = bool(probes and result.reads[-1])
         if not self._has_unread_changes:
@@ -542,7 +545,7 @@ class StoreCache:
         """Permanently declare an incarnation lost by writing its ``Gone`` record.
 
         The write succeeds only if the following are unchanged since this agent read them: the member's lease,
-        registration and ``Gone`` record, and each witness's report and ``Gone`` record.
+        registration and ``Gone`` record, each witness's report and ``Gone`` record, and the ``SilenceTimeouts``.
 
         Args:
             member: The registration of the lost agent.
@@ -569,6 +572,7 @@ class StoreCache:
         keys = [self.keys.key(kind, member.node_id) for kind in (Member, Gone)]
         keys += [self.keys.key(PeerLoss, member.node_id, witness) for witness in witnesses]
         keys += [self.keys.key(Gone, witness) for witness in witnesses]
+        keys.append(self.keys.key(records.SilenceTimeouts))
         compares = (lease_unchanged, *map(self.view.compare_unchanged, keys))
 
         committed = yield from self.write(self.put_op(gone), compares=compares)

@@ -29,11 +29,11 @@ from lmres.system.formatting import pluralize
 
 NUM_CHILDREN = 16
 CONFIRM_SHARE = 0.2
-"""The fraction of the heartbeat timeout for which the store must be silent before an agent confirms its workers."""
+"""The fraction of the lease in force for which the store must be silent before an agent confirms its workers."""
 VALID_SHARE = 0.7
 """The fraction of the heartbeat timeout for which a heartbeat or a confirmation allows the workers to run."""
 REPORT_SHARE = 1 / 30
-"""The interval between two reports, as a fraction of the heartbeat timeout."""
+"""The interval between two reports, as a fraction of the lease in force."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -85,7 +85,8 @@ class StorelessGroup:
     Attributes:
         plan: The plan of the whole run.
         incarnation: This agent.
-        timeout_ms: The heartbeat timeout.
+        timeout_ms: The full heartbeat timeout. Confirmations and promises always follow it.
+        short_timeout_ms: The shorter lease that is in force, if any. The group must be complete before that expires.
         is_only_group: The result of ``is_only_possible_group`` for the plan.
         has_slot: Whether this agent is part of the group.
         parent_id: The node to report to, or None for the root.
@@ -97,6 +98,7 @@ class StorelessGroup:
     plan: Plan
     incarnation: str
     timeout_ms: int
+    short_timeout_ms: int | None = None
     is_only_group: bool = False
     parent_id: str | None = field(init=False)
     parent: Member | None = None
@@ -122,6 +124,10 @@ class StorelessGroup:
             self.parent_id = nodes[zlib.crc32(self.incarnation.encode()) % len(nodes)].node_id if nodes else ""
         self._subtree = dict.fromkeys((self.incarnation, *children), (GroupState(), 0))
 
+    @property
+    def lease_ms(self) -> int:
+        return self.short_timeout_ms or self.timeout_ms
+
     def report(self, workers: GroupState, silent_ms: int, now_ms: int) -> GroupReport | None:
         """Record the state of the local workers, and return what to send to ``parent``, if anything.
 
@@ -131,7 +137,7 @@ class StorelessGroup:
             now_ms: The current time.
         """
         previous, _ = self._subtree[self.incarnation]
-        if silent_ms < CONFIRM_SHARE * self.timeout_ms and not previous.has_succeeded:
+        if silent_ms < CONFIRM_SHARE * self.lease_ms and not previous.has_succeeded:
             self._subtree[self.incarnation] = (GroupState(), now_ms)
             self.state = replace(self.state, has_failed=False)
             return None

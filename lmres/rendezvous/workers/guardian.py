@@ -41,6 +41,7 @@ class Guardian:
 
     def __init__(self, *, token: str, timeout_s: float, private_dirs: tuple[Path, ...] = ()) -> None:
         self._arguments = str(os.getpid()), token, str(timeout_s), *map(str, private_dirs)
+        self._timeout_s = timeout_s
         self._lock = threading.RLock()
         self._workers: dict[int, int] = {}  # start times by pid
         self._running: tuple[subprocess.Popen[bytes], socket.socket] | None = None  # the process and its socket
@@ -82,11 +83,12 @@ class Guardian:
         set_oom_score(process.pid, CRITICAL_SCORE)
         self._running = process, agent_end
 
-    def heartbeat(self, longer_timeout_s: float = 0.0) -> float | None:
+    def heartbeat(self, longer_timeout_s: float = 0.0, short_timeout_s: float = 0.0) -> float | None:
         """Tell the guardian that this agent is alive. Never blocks, even if the guardian is not reading.
 
         Args:
             longer_timeout_s: Replaces the guardian's timeout until the next heartbeat, if it is longer.
+            short_timeout_s: Replaces both until the next heartbeat, unless it is 0.
 
         Returns:
             The number of seconds for which the agent was silent, if that made the guardian kill the workers. Otherwise
@@ -102,7 +104,7 @@ class Guardian:
                         silent_s = max(float(message), now_s - self._last_heartbeat_s)
 
             self._last_heartbeat_s = now_s
-            self._send(f"pulse={longer_timeout_s}")
+            self._send(f"pulse={short_timeout_s or max(self._timeout_s, longer_timeout_s)}")
             return silent_s
 
     def register(self, pid: int) -> None:

@@ -1,7 +1,7 @@
 """The guardian process, which kills a node's workers when their agent is no longer able to.
 
 The guardian and the agent are connected by a private socket pair. Each message from the agent starts with ``workers``
-or with ``pulse=SECONDS`` (a heartbeat, and a longer timeout for the next one), followed by ``PID:STARTED`` for each
+or with ``pulse=SECONDS`` (a heartbeat, and the timeout for the next one), followed by ``PID:STARTED`` for each
 worker.
 
 1. If the agent dies (its socket closes, or its pidfd reports the exit), the guardian kills all workers and their
@@ -52,7 +52,6 @@ class GuardianProcess:
         self.agent_pid = agent_pid
         self.token = token
         self.timeout_s = timeout_s
-        self.longer_timeout_s = 0.0
         self.agent_started = process.started if process is not None else 0
         self.workers: dict[int, int] = {}
         self.tick_s = min(_MAX_TICK_S, timeout_s / _TICKS_PER_TIMEOUT)
@@ -69,7 +68,7 @@ class GuardianProcess:
                 self.workers = {int(pid): int(started) for pid, started in pairs}
                 verb, _, seconds = verb.partition(b"=")
                 if verb == b"pulse" or not self.last_heartbeat_s:
-                    self.longer_timeout_s = float(seconds or 0)
+                    self.timeout_s = float(seconds or self.timeout_s)
                     self.last_heartbeat_s = time.monotonic()
                     self.fenced = False
         except OSError as error:
@@ -85,7 +84,7 @@ class GuardianProcess:
         self.last_tick_s = now_s
 
         silent_s = now_s - self.last_heartbeat_s
-        if self.last_heartbeat_s and not self.fenced and silent_s > max(self.timeout_s, self.longer_timeout_s):
+        if self.last_heartbeat_s and not self.fenced and silent_s > self.timeout_s:
             self.fenced = True
             self.kill_workers()
             try:  # noqa: SIM105 (importing contextlib would cost more than this whole file)

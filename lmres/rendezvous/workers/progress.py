@@ -176,9 +176,15 @@ class ProgressPage:
         """Tell the worker whether to withhold errors about lost peers, with a value such as ``RECOVERY_COMING``."""
         self._write(page.RECOVERY_OFFSET, state)
 
-    def set_outage_timeout(self, timeout_ms: int) -> None:
-        """Tell a replica how long to wait before it evicts an unreachable one. 0 means the heartbeat timeout."""
-        self._write(page.OUTAGE_TIMEOUT_OFFSET, timeout_ms)
+    def set_silence_timeouts(self, *, outage_ms: int, replica_ms: int) -> None:
+        """Tell a replica how long to wait before it evicts another. 0 means the full heartbeat timeout.
+
+        Args:
+            outage_ms: A longer timeout for an unreachable replica.
+            replica_ms: A shorter timeout for a silent replica.
+        """
+        self._write(page.OUTAGE_TIMEOUT_OFFSET, outage_ms)
+        self._write(page.REPLICA_TIMEOUT_OFFSET, replica_ms)
 
     def mark_stopping(self) -> None:
         """Tell the worker that it is being stopped, so that it no longer defers any signal."""

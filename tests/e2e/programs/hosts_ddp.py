@@ -35,10 +35,12 @@ def train(model, optimizer, loader, args):
             optimizer.step()
             step += 1
             weights = f" weights {before} to {digest(model)}" if args.digests else ""
-            say(f"step {step} rank {dist.get_rank()} of {dist.get_world_size()}{weights} pid {os.getpid()}")
+            at = f" at {time.time()}" if args.apart else ""
+            say(f"step {step} rank {dist.get_rank()} of {dist.get_world_size()}{weights}{at} pid {os.getpid()}")
             time.sleep(args.step_s)
             is_over = torch.tensor(int(step == args.steps or Path("stop").exists()))
-            dist.all_reduce(is_over, dist.ReduceOp.MAX)
+            if not args.apart:
+                dist.all_reduce(is_over, dist.ReduceOp.MAX)
             if is_over:
                 return step
     raise AssertionError("each epoch has a step")
@@ -52,6 +54,7 @@ def main():
     parser.add_argument("--digests", action="store_true", help="print those of the weights before and after each step")
     parser.add_argument("--common-mib", type=int, default=0, help="further state that all ranks have in common")
     parser.add_argument("--own-mib", type=int, default=0, help="further state that differs between the ranks")
+    parser.add_argument("--apart", action="store_true", help="train without collectives, and print each step's time")
     args = parser.parse_args()
 
     dist.init_process_group("gloo")
@@ -62,7 +65,7 @@ def main():
     data = TensorDataset(samples, samples.sum(1, keepdim=True).sin())
     loader = DataLoader(data, batch_size=8, sampler=DistributedSampler(data))
     layers = nn.Sequential(nn.Linear(16, 32), nn.Tanh(), nn.Dropout(0.1), nn.Linear(32, 1))
-    model = nn.parallel.DistributedDataParallel(layers)
+    model = layers if args.apart else nn.parallel.DistributedDataParallel(layers)
     optimizer = torch.optim.AdamW(model.parameters(), lr=1e-3)
     for mib, value in ((args.common_mib, 1.0), (args.own_mib, 2.0 + dist.get_rank())):
         if mib:  # outside of DDP, so that no collective carries it

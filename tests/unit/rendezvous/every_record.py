@@ -62,6 +62,7 @@ RECORDS: tuple[Any, ...] = (
     records.LeaveRequest(generation=3, group=1),
     records.Stepped(generation=3, node_id="a", incarnation="i", step=12),
     records.VaultAddress(node_id="a", incarnation="i", address="10.0.0.1", port=29401),
+    records.SilenceTimeouts(host=records.SilenceTimeout(ms=7000, reason="floor"), longest_silence_ms=600),
     records.RemovedKeys(number=2, generation=7, paths=("ctl/plan/3", "ctl/ready/3/")),
     records.DeciderRequest(
         node_id="a", incarnation="i", generation=3, pause=True, target=12, pause_at=12, going=("b",)

@@ -75,6 +75,7 @@ KEYS = {
     "StopRequest": "reg/stop",
     "Unprotected": "reg/unprotected/{generation}/{node_id}",
     "Unsought": "reg/unsought/{generation}/{node_id}",
+    "SilenceTimeouts": "ctl/silence-timeouts",
     "VaultAddress": "reg/vault/{node_id}",
 }
 

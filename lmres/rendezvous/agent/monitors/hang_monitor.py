@@ -286,7 +286,7 @@ class HangMonitor:
             self._frozen_timers.pop(worker.pid, None)
             return
 
-        limit_ms = self._context.policy.heartbeat.timeout_s * 1000
+        limit_ms = self._context.policy.heartbeat.full_timeout_s * 1000
         if worker.pid not in self._frozen_timers:
             self._frozen_timers[worker.pid] = SilenceTimer(
                 limit_ms=limit_ms, tick_ms=FROZEN_TICK_MS, last_check_ms=at_ms

@@ -1,0 +1,69 @@
+"""Leases that become shorter and longer while hosts are cut off."""
+
+import os
+from dataclasses import replace
+from unittest import mock
+
+import pytest
+
+from lmres.rendezvous.agent.driver import LeaseFence
+from lmres.rendezvous.protocol import silent_hosts
+from lmres.rendezvous.protocol.leases import LeaseTable
+from tests.sim.oracle import Violation
+from tests.sim.short_leases import run_short_leases
+
+SEEDS = int(os.environ.get("LMRES_SIM_SEEDS", "300")) // 10
+MAX_SEEDS = 100
+
+
+@pytest.mark.parametrize("seed", range(SEEDS), ids=lambda seed: f"lease{seed}")
+def test_no_host_trains_beside_its_replacement(seed):
+    assert run_short_leases(seed).oracle.plans
+
+
+SIGHTS = dict.fromkeys(("lost early", "lost late after a mistake", "late heartbeat", "fence", "recovery", "many"), 0)
+"""The situations that must occur, with the seed in which each did when this was written."""
+
+
+@pytest.mark.parametrize("sight", sorted(SIGHTS))
+def test_each_situation_occurs(sight):
+    assert any(sight in run_short_leases(seed).sights for seed in range(SIGHTS[sight], SIGHTS[sight] + MAX_SEEDS))
+
+
+def _fence_ignores_short_lease(fence, share):
+    return round(fence.timeout_s * share * 1000)
+
+
+def _needs_no_acknowledgement(leases, node_id):
+    is_active = leases.last_seen(node_id).has_changed and node_id != "n0"
+    return leases.short_timeout[0] if leases.short_timeout and is_active else leases.timeout_ms
+
+
+def _any_acknowledgement_counts(leases, node_id):
+    """What goes wrong if a lease simply carries its own timeout: a late heartbeat shortens it again."""
+    return silent_hosts.HOST_RULE.floor_ms if leases.last_seen(node_id).lease.timeout_revision else leases.timeout_ms
+
+
+BESIDE = "no_host_trains_beside_its_replacement"
+PLANTED = {
+    "fence_ignores_short_lease": (LeaseFence, "_share_ms", _fence_ignores_short_lease, BESIDE, 0),
+    "needs_no_acknowledgement": (LeaseTable, "timeout_of", _needs_no_acknowledgement, BESIDE, 0),
+    "any_acknowledgement_counts": (LeaseTable, "timeout_of", _any_acknowledgement_counts, "", 0),
+    "mistakes_are_forgotten": (silent_hosts.SilenceMeter, "on_cycle", lambda *_, **__: False, "wait_follows", 0),
+    "floor_is_too_low": (silent_hosts, "HOST_RULE", replace(silent_hosts.HOST_RULE, floor_ms=4_000), "brief_", 0),
+}
+"""What is patched, the invariant that must find it, and the seed that found the bug when this was written."""
+
+
+@pytest.mark.parametrize("name", sorted(PLANTED))
+def test_planted_bug_is_found(name):
+    *patch, invariant, first = PLANTED[name]
+    for seed in range(first, first + MAX_SEEDS):
+        try:
+            with mock.patch.object(*patch):
+                run_short_leases(seed)
+        except Violation as violation:
+            assert str(violation).startswith(f"short_leases: {invariant}")
+            run_short_leases(seed)  # the bug is what breaks it
+            return
+    pytest.fail(f"{name} was not found in {MAX_SEEDS} seeds")
