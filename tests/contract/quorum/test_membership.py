@@ -12,6 +12,7 @@ import subprocess
 import sys
 import threading
 from dataclasses import replace
+from functools import partial
 from typing import Any
 
 import psutil
@@ -147,6 +148,27 @@ def test_a_process_without_free_descriptors_removes_no_others(monkeypatch: pytes
     assert reasons.empty()
     heartbeat.close()
     assert mentions(reasons.get(timeout=30), "process", "exited")
+
+
+def test_a_short_timeout_applies_only_while_it_is_in_force() -> None:
+    program = (
+        "from lmres.quorum.membership.heartbeat import Heartbeat\n"
+        f"heartbeat = Heartbeat({HOST!r})\nprint(heartbeat.address, flush=True)\ninput()"
+    )
+    with subprocess.Popen([sys.executable, "-c", program], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
+        try:
+            assert process.stdout is not None
+            address = process.stdout.readline().decode().strip()
+            process.send_signal(signal.SIGSTOP)
+            wait_until("the end of the heartbeats", lambda: not is_alive(address))
+            for later_s, expected in ((0.5, "0.5 s"), (0.0, "2.0 s")):
+                reasons = queue.Queue[str]()
+                in_force_s = partial(next, iter([0.5]), later_s)
+                watch = HeartbeatMonitor(address, 2.0, reasons.put, short_timeout_s=in_force_s)
+                assert expected in reasons.get(timeout=30)
+                watch.close()
+        finally:
+            process.kill()
 
 
 @pytest.mark.parametrize("max_descriptors", [10, 1024])

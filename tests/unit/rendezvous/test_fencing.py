@@ -37,6 +37,24 @@ def test_the_workers_are_stopped_before_the_lease_ends(monkeypatch: pytest.Monke
     assert clock.probes_ms == [500]
 
 
+@pytest.mark.parametrize("longer_s", [0.0, 600.0])
+def test_a_short_lease_comes_before_any_other(monkeypatch: pytest.MonkeyPatch, longer_s: float) -> None:
+    clock = Clock(monkeypatch, is_cut_off=True)
+    clock.lease.short_timeout_s = lambda: 2.0
+    clock.lease.record_heartbeat(100.0, longer_s)
+    clock.fail_until(101.7)
+    assert len(clock.ends_s) == 1 and 1.5 <= clock.ends_s[0] <= 1.7
+
+
+def test_a_cut_right_after_a_probe_is_noticed_before_the_lease_ends(monkeypatch: pytest.MonkeyPatch) -> None:
+    clock = Clock(monkeypatch, is_cut_off=True)
+    answers = iter([False])
+    clock.lease.is_cut_off = lambda _: next(answers, True)
+    clock.lease.record_heartbeat(100.0)
+    clock.fail_until(104.5)
+    assert clock.ends_s and clock.ends_s[0] < 5.0
+
+
 def test_workers_continue_while_the_hosts_of_the_store_answer(monkeypatch: pytest.MonkeyPatch) -> None:
     clock = Clock(monkeypatch, is_cut_off=False)
     clock.lease.record_heartbeat(100.0)
