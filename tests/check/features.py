@@ -46,7 +46,7 @@ FEATURES = {
     "store": Feature(
         "the tcp store, etcd, and the loss of the store",
         """*/store/* */store_host properties/store_engine */rendezvous/etcd_members */rendezvous/file_store
-        */cli/doctor_etcd sim/lost_store""",
+        */cli/doctor_etcd sim/lost_store sim/short_leases""",
     ),
     "security": Feature(
         "secrets, authentication and untrusted data",

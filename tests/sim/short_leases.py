@@ -19,6 +19,7 @@ from tests.sim import lost_store
 from tests.sim.lost_store import STORE_HOST, OneGroupTrains, StoreOracle, StoreProcess, StoreWorld
 from tests.sim.oracle import Invariant, Oracle, Write
 from tests.sim.process import Process, Workers
+from tests.sim.program import Program
 from tests.sim.scenario import Scenario
 
 FULL_MS = 15_000
@@ -63,13 +64,33 @@ class LeaseProcess(StoreProcess):
         super()._follow(outcome)
 
 
-class NoHostTrainsBesideItsReplacement(Invariant):
-    """When a group begins to train, no host that was declared lost still runs workers, whichever lease it had.
+class ProgramWithoutCollectives(Program):
+    """Workers that are cut off do not notice that the others have stopped, so only the fence can stop them."""
 
-    As in ``OneGroupTrains``, that does not apply to a group that has lost an agent, and its promise with it.
+    world: LeaseWorld
+
+    def _break(self, process: Process, workers: Workers, delay_ms: int) -> None:
+        if self.world.reaches_store_host(process):
+            super()._break(process, workers, delay_ms)
+
+
+class NoHostTrainsBesideItsReplacement(Invariant):
+    """A host that is cut off has stopped its workers when it is declared lost, whichever lease it had.
+
+    If it relies on the promises of its group, it has done so when the next group trains. As in ``OneGroupTrains``, that
+    does not apply to a group that has lost an agent, and its promise with it.
     """
 
     world: LeaseWorld
+
+    def wrote(self, write: Write) -> None:
+        gone = write.record
+        if not isinstance(gone, Gone) or not gone.quiet_ms:
+            return
+        host = self.oracle.process_of(gone.incarnation)
+        has_promises = host.clock_ms - 1000 * host._only_group_s() < FULL_MS
+        if host.is_running and not has_promises and not self.world.reaches_store_host(host):
+            self.fail(f"no_host_trains_beside_its_replacement: {host.name} is declared lost while its workers run")
 
     def trains(self, plan: Plan, group: dict[int, tuple[Process, Workers]]) -> None:
         for other in self.world.living():
@@ -134,6 +155,8 @@ class LeaseWorld(StoreWorld):
     def __init__(self, seed: int, *, trace: bool = False) -> None:
         super().__init__(seed, trace=trace)
         self.oracle = StoreOracle(self, (NoHostTrainsBesideItsReplacement, OneGroupTrains, WaitFollowsEvidence))
+        self.program = ProgramWithoutCollectives(self)
+        self.program.flaw = ""
         self.counts_silences = self.scenario.theme not in ("changes", "splits")
         self.recovery_s: dict[str, int] = {}
         self.powered_off_ms: dict[str, int] = {}
@@ -197,7 +220,8 @@ class LeaseWorld(StoreWorld):
     def change_timeout(self) -> None:
         """Hold back one heartbeat, and then change the cost of a recovery as one agent sees it."""
         self._holds_next.update(self.victims())
-        self.recovery_s = {self.chance.choice(sorted(self.hosts)): self.chance.choice((2, 2, 100, 200, 200))}
+        recovery_s = 2 if self._timeout_ms == FULL_MS else self.chance.choice((100, 200, 200))
+        self.recovery_s = {self.chance.choice(sorted(self.hosts)): recovery_s}
 
     def on_timeouts(self, timeouts: SilenceTimeouts) -> None:
         self.log(f"a silent host is awaited for {timeouts.host.ms} ms ({timeouts.host.reason})")

@@ -21,7 +21,7 @@ def test_no_host_trains_beside_its_replacement(seed):
     assert run_short_leases(seed).oracle.plans
 
 
-SIGHTS = dict.fromkeys(("lost early", "lost late after a mistake", "late heartbeat", "fence", "recovery", "many"), 0)
+SIGHTS = {"lost early": 1, "lost late after a mistake": 10, "late heartbeat": 0, "fence": 0, "recovery": 0, "many": 3}
 """The situations that must occur, with the seed in which each did when this was written."""
 
 
@@ -40,17 +40,16 @@ def _needs_no_acknowledgement(leases, node_id):
 
 
 def _any_acknowledgement_counts(leases, node_id):
-    """What goes wrong if a lease simply carries its own timeout: a late heartbeat shortens it again."""
     return silent_hosts.HOST_RULE.floor_ms if leases.last_seen(node_id).lease.timeout_revision else leases.timeout_ms
 
 
 BESIDE = "no_host_trains_beside_its_replacement"
 PLANTED = {
-    "fence_ignores_short_lease": (LeaseFence, "_share_ms", _fence_ignores_short_lease, BESIDE, 0),
-    "needs_no_acknowledgement": (LeaseTable, "timeout_of", _needs_no_acknowledgement, BESIDE, 0),
-    "any_acknowledgement_counts": (LeaseTable, "timeout_of", _any_acknowledgement_counts, "", 0),
-    "mistakes_are_forgotten": (silent_hosts.SilenceMeter, "on_cycle", lambda *_, **__: False, "wait_follows", 0),
-    "floor_is_too_low": (silent_hosts, "HOST_RULE", replace(silent_hosts.HOST_RULE, floor_ms=4_000), "brief_", 0),
+    "fence_ignores_short_lease": (LeaseFence, "_share_ms", _fence_ignores_short_lease, BESIDE, 7),
+    "needs_no_acknowledgement": (LeaseTable, "timeout_of", _needs_no_acknowledgement, BESIDE, 16),
+    "any_acknowledgement_counts": (LeaseTable, "timeout_of", _any_acknowledgement_counts, "", 5),
+    "mistakes_are_forgotten": (silent_hosts.SilenceMeter, "on_cycle", lambda *_, **__: False, "wait_follows", 7),
+    "floor_is_too_low": (silent_hosts, "HOST_RULE", replace(silent_hosts.HOST_RULE, floor_ms=4_000), "brief_", 2),
 }
 """What is patched, the invariant that must find it, and the seed that found the bug when this was written."""
 
