@@ -23,8 +23,8 @@ from lmres.system.oom_score import CRITICAL_SCORE, set_oom_score
 from lmres.system.sockets import LISTEN_BACKLOG
 from lmres.system.time_limit import TimeLimit
 
-RECONNECT_S = 4 * INTERVAL_S
-"""A monitor replaces a connection that has been silent for this long. After an outage, TCP's backoff can keep the old
+PROBE_AFTER_S = 4 * INTERVAL_S
+"""After this silence, a monitor also tries new connections. When an outage ends, TCP's backoff can keep the old
 connection silent for as long again.
 """
 _MIN_CONNECT_S = 0.05
@@ -63,10 +63,10 @@ def _connect(address: str, timeout_s: float = 4 * INTERVAL_S) -> socket.socket:
     return socket.create_connection((host, int(port)), timeout_s)
 
 
-def is_alive(address: str) -> bool:
+def is_alive(address: str, timeout_s: float = 4 * INTERVAL_S) -> bool:
     """Return whether the process with this heartbeat address is currently sending heartbeats."""
     try:
-        with _connect(address) as connection:
+        with _connect(address, timeout_s) as connection:
             received = connection.recv(64).removesuffix(RECONNECT_BYTE)
             return set(received) == set(HEARTBEAT_BYTE)  # another service may have the port by now
     except OSError:
@@ -129,7 +129,7 @@ class HeartbeatMonitor:
         while not exit_reason and not self._is_closed:
             try:
                 with self._silence.running():
-                    connect_timeout_s = min(RECONNECT_S, self._silence.remaining_s() + _MIN_CONNECT_S)
+                    connect_timeout_s = self._silence.remaining_s() + _MIN_CONNECT_S
                     connection = _connect(self.address, connect_timeout_s)
                 with connection:
                     self._connection = connection
@@ -150,25 +150,40 @@ class HeartbeatMonitor:
             self._on_death(exit_reason)
 
     def _receive(self, connection: socket.socket) -> bool:
-        """Receive heartbeats until the connection must be replaced. Return False if the process has closed it."""
+        """Receive heartbeats until a timeout or a request to reconnect. Return False if the process has exited."""
         poller = select.poll()
         poller.register(connection, select.POLLIN)
         received_s = time.monotonic()
         while not self._is_closed:
-            if not poller.poll(self._silence.next_tick_s() * 1000):
-                if self._silence.is_expired() or time.monotonic() - received_s >= RECONNECT_S:
+            is_probing = time.monotonic() - received_s >= PROBE_AFTER_S
+            if poller.poll(0 if is_probing else self._silence.next_tick_s() * 1000):
+                received = connection.recv(64)
+                if not received:
+                    return False
+                received_s = time.monotonic()
+                if received != RECONNECT_BYTE:
+                    self._on_heartbeat()
+                if received.endswith(RECONNECT_BYTE):
                     break
-                continue
-            received = connection.recv(64)
-            if not received:
-                return False
-            received_s = time.monotonic()
-            if received != RECONNECT_BYTE:
-                self._silence = TimeLimit(self._current_timeout_s())
-                self._expired_s = 0.0
-            if received.endswith(RECONNECT_BYTE):
+            elif is_probing and self._probe():
+                self._on_heartbeat()
+                break
+            elif self._silence.is_expired():
                 break
         return True
+
+    def _probe(self) -> bool:
+        """Ask for a heartbeat on a new connection. Without one, this takes a tick."""
+        tick_s = self._silence.next_tick_s() + _MIN_CONNECT_S
+        end_s = time.monotonic() + tick_s
+        if is_alive(self.address, tick_s):
+            return True
+        time.sleep(max(0.0, end_s - time.monotonic()))
+        return False
+
+    def _on_heartbeat(self) -> None:
+        self._silence = TimeLimit(self._current_timeout_s())
+        self._expired_s = 0.0
 
     def _on_timeout(self) -> None:
         """Report the silence, unless the timeout has become longer meanwhile. The process is watched further."""

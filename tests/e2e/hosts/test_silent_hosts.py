@@ -94,6 +94,13 @@ def test_a_host_without_power_is_replaced_early_if_a_standby_is_ready(tmp_path):
         site.finish(list(jobs.values()))
 
 
+def test_a_long_setup_raises_the_timeout_in_proportion(tmp_path):
+    with separate_hosts(tmp_path, files=files_for("restart")) as site:
+        story, _ = start(site, arguments="--setup-s=100")
+        assert 10_000 <= wait_for_timeouts(story, "recovery")["host"]["ms"] <= 1000 * FULL_S
+        assert "a tenth of what a recovery costs" in " ".join(site.hosts[0].sh("lmres status").split())
+
+
 @pytest.mark.parametrize(("hosts", "standbys", "lost"), [(2, 0, 1), (5, 2, 2)], ids=["no_standby", "many_hosts"])
 def test_otherwise_the_full_timeout_applies(tmp_path, hosts, standbys, lost):
     with separate_hosts(tmp_path, files=files_for("restart")) as site:
@@ -126,7 +133,7 @@ def test_twenty_outages_of_three_seconds_restart_nothing(tmp_path, mode):
         training = [jobs[name] for name in story.active()]
         for number in range(20):
             cut(story.host(f"host{(number + 1) % 3}"), 3)
-            train_on(training)
+            train_on(training, steps=10)  # or two outages would merge
 
         timeouts = wait_for_timeouts(story, "pause")
         assert timeouts["host"]["ms"] == 1000 * FULL_S
@@ -134,10 +141,11 @@ def test_twenty_outages_of_three_seconds_restart_nothing(tmp_path, mode):
         longest = f"longest silence {timeouts['longest_silence_ms'] / 1000:g} s"
         report = site.hosts[0].sh("lmres report --to r.tgz >/dev/null; tar xzOf r.tgz lmres-report/status.txt")
         assert longest in " ".join(report.split())
-        site.finish(list(jobs.values()))
+        site.stop_program()
+        assert [job.wait_exit() for job in jobs.values()] == [0] * len(jobs)
         story.assert_no_other_recovery()
         assert not story.events("fault_detected")
-        assert not any(job.find("is lost") for job in jobs.values())
+        assert not any(job.find("removing it from the quorum") for job in jobs.values())
 
 
 @pytest.mark.parametrize("cut_s", [3, 4.5, 6, 7.5, 10, 20])

@@ -25,7 +25,7 @@ from tests.support.messages import mentions
 CONTRACT = """
 schema_version: 1
 mode: restart                 # restart | quorum
-heartbeat: {interval_s: 0.5, timeout_s: 15.0}
+heartbeat: {interval_s: 0.5, timeout_s: auto}
 workers:
   stop_grace_s: 5.0
   warm: true
@@ -247,7 +247,9 @@ def test_the_order_of_fields_does_not_matter_to_the_digest() -> None:
     two = parse_policy("observe: {log_level: debug}\nmode: quorum\nschema_version: 1", source="2")
     assert policy_digest(one) == policy_digest(two) != policy_digest(Policy())
     whole = parse_policy("schema_version: 1\nheartbeat: {timeout_s: 15}", source="3")
-    assert policy_digest(whole) == policy_digest(Policy()), "15 and 15.0 seconds are the same"
+    assert policy_digest(whole) == policy_digest(Policy(heartbeat=HeartbeatPolicy(timeout_s=15.0))), (
+        "15 and 15.0 seconds are the same"
+    )
 
 
 def test_the_default_digest_is_stable_between_processes() -> None:
@@ -280,7 +282,7 @@ def test_differences_name_both_sides() -> None:
     theirs = policy_to_dict(Policy(heartbeat=HeartbeatPolicy(timeout_s=9.0)))
     theirs["later"] = {"field": 1}
     assert diff_policies(mine, theirs) == [
-        "heartbeat.timeout_s: mine 15.0, theirs 9.0",
+        "heartbeat.timeout_s: mine 'auto', theirs 9.0",
         "later.field: mine absent, theirs 1",
         "mode: mine 'quorum', theirs 'restart'",
     ]
