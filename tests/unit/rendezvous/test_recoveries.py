@@ -27,6 +27,7 @@ class Agent:
             agent=SimpleNamespace(group_records=view),
             events=SimpleNamespace(emit=lambda event, generation, **fields: self.events.append((event, fields))),
             me=SimpleNamespace(node_id="a"),
+            recovery_cost=RecoveryCost(),
             local_world_size=2,
             attaches_to_workers=True,
             is_quorum_mode=is_replica,
