@@ -6,7 +6,8 @@ the worker is being stopped, or after ``MAX_DEFER_S``. Outside of protected trai
 
 Python only runs signal handlers in the main thread, which may be blocked in a collective. A monitor thread therefore
 reads the descriptor from ``signal.set_wakeup_fd``. This thread reports the signals that were not intercepted, and
-terminates a worker that is being stopped and has no handler.
+terminates a worker that is being stopped and has no handler. If a snapshot will be restored, a worker with a handler is
+terminated too as soon as its main thread is blocked, because the grace period would pass without any use.
 """
 
 from __future__ import annotations
@@ -25,8 +26,16 @@ from typing import Protocol, TypeAlias
 
 from lmres.adapters.interpose import patches, table
 from lmres.adapters.runtime.agent_link import WorkerSession
+from lmres.link.files import files_open_for_writing
 from lmres.link.messages import GotSignal, SignalsSurvived
-from lmres.link.page import SIGNAL_DELIVERY_OFFSET, STOPPED_OFFSET, WORD
+from lmres.link.page import (
+    ACTIVE_SAVES_OFFSET,
+    LAST_SAVE_TIME_OFFSET,
+    SIGNAL_DELIVERY_OFFSET,
+    STOPPED_FOR_RESTORE,
+    STOPPED_OFFSET,
+    WORD,
+)
 from lmres.system.linux import TERMINATION_SIGNALS, USER_SIGNALS
 
 MAX_DEFER_S = 150.0
@@ -39,6 +48,8 @@ SIGNAL_EXPIRY_STEPS = 100
 This applies to the signals of other ranks. It also applies to user signals in an unprotected program, where the end of
 the training loop cannot be observed.
 """
+BLOCKED_S = 0.15
+"""The main thread counts as blocked if it runs no signal handler for this long. Sleeps, locks and reads do run them."""
 _DELIVERY_SIGNAL = int(signal.SIGRTMAX) - 5
 _POLL_S = 0.005
 WATCHED_SIGNALS = (*TERMINATION_SIGNALS, *USER_SIGNALS)
@@ -108,6 +119,7 @@ class SignalDeferrer:
         self._is_delivery_requested = False
         self._is_delivering = False
         self._has_handled_stop = False
+        self._has_main_responded = False
         self._wakeup_read_fd, self._wakeup_write_fd = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
         self._wakeup_lock = threading.RLock()
 
@@ -124,7 +136,7 @@ class SignalDeferrer:
         if previous_fd != -1:
             signal.set_wakeup_fd(previous_fd)
         if signal.getsignal(_DELIVERY_SIGNAL) is signal.SIG_DFL:
-            signal.signal(_DELIVERY_SIGNAL, lambda _, frame: self.deliver(frame))
+            signal.signal(_DELIVERY_SIGNAL, self._on_delivery_signal)
 
         threading.Thread(target=self._monitor_loop, name="lmres-signals", daemon=True).start()
         os.register_at_fork(after_in_child=self._reset_after_fork)
@@ -264,6 +276,10 @@ class SignalDeferrer:
         else:
             self.deliver(frame)
 
+    def _on_delivery_signal(self, _: int, frame: FrameType | None) -> None:
+        self._has_main_responded = True
+        self.deliver(frame)
+
     def deliver(self, frame: FrameType | None) -> None:
         """Deliver the deferred signals to the program one by one. Exceptions from its handlers propagate."""
         if self._is_delivering:
@@ -349,6 +365,9 @@ class SignalDeferrer:
                 is_handler_pending = any(map(callable, deferred_actions)) or self._is_delivering
                 if not is_handler_pending:
                     self._run_action(signal.SIGTERM, signal.SIG_DFL, None)
+            if signal.SIGTERM in numbers and self._read_page(STOPPED_OFFSET) == STOPPED_FOR_RESTORE:
+                with contextlib.suppress(RuntimeError):  # the interpreter is exiting already
+                    threading.Thread(target=self._exit_when_blocked, name="lmres-blocked", daemon=True).start()
 
             if not deferred_actions or self._read_page(SIGNAL_DELIVERY_OFFSET) == self._deferred_delivery_id:
                 due_s = now_s + FORWARD_WAIT_S
@@ -356,6 +375,24 @@ class SignalDeferrer:
             if deferred_actions and should_deliver and not self._is_delivery_requested:
                 self._is_delivery_requested = True
                 signal.pthread_kill(threading.main_thread().ident or 0, _DELIVERY_SIGNAL)
+
+    def _exit_when_blocked(self) -> None:
+        """Terminate the process once native code blocks its main thread, unless the program has begun to save.
+
+        A collective blocks in many forms, such as a backward pass or a read from the GPU, so the thread is probed.
+        """
+        saved_ns = self._read_page(LAST_SAVE_TIME_OFFSET)
+        open_files = set(files_open_for_writing(os.getpid()))
+        while _getsignal(_DELIVERY_SIGNAL) == self._on_delivery_signal:  # unless the program uses that signal
+            self._has_main_responded = False
+            signal.pthread_kill(threading.main_thread().ident or 0, _DELIVERY_SIGNAL)
+            time.sleep(BLOCKED_S)
+            has_saved = self._read_page(ACTIVE_SAVES_OFFSET) or self._read_page(LAST_SAVE_TIME_OFFSET) != saved_ns
+            if has_saved or not open_files.issuperset(files_open_for_writing(os.getpid())):
+                return
+            if not self._has_main_responded:
+                set_in_libc(signal.SIGTERM, signal.SIG_DFL)
+                os.kill(os.getpid(), signal.SIGTERM)
 
 
 _getsignal: Callable[[int], SignalAction] = vars(signal)["_signal"].getsignal

@@ -36,7 +36,8 @@ def announce_recovery(workers: WorkerGroup, agent: Agent, outcome: CycleOutcome,
         next_plan = None
     no_restore = rule_out_restore(next_plan, is_over=view.is_over, has_snapshot=has_snapshot)
     if no_restore is None:
-        workers.announce_recovery(is_coming=True)
+        is_committed = next_plan is not None and next_plan.recovery_step > 0 and not view.is_over
+        workers.announce_recovery(is_coming=True, is_committed=is_committed)
     else:
         workers.rule_out_recovery(no_restore, stop.generation)
 

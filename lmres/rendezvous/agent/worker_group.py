@@ -81,6 +81,8 @@ class _StopState:
     """The monotonic deadline for user checkpoints that are still being written."""
     no_restore: NoRestore | None = None
     """Set if no snapshot will be restored, so that the program may handle the errors about lost peers."""
+    will_restore: bool = False
+    """Whether a committed plan restores a snapshot, so that the run needs nothing from the program's handlers."""
     is_urgent: bool = False
     """Whether any request to stop has given the workers no time."""
     thread: threading.Thread | None = None
@@ -435,7 +437,7 @@ class WorkerGroup:
             time.sleep(0.01)
 
         for worker in workers:
-            worker.release()
+            worker.release(will_restore=stop.will_restore)
         signalled_s = time.monotonic()
         report = stop_workers(
             workers,
@@ -521,9 +523,10 @@ class WorkerGroup:
         if (stop_thread := self._generation.stop.thread) is not None:
             stop_thread.join(timeout_s)
 
-    def announce_recovery(self, *, is_coming: bool) -> None:
+    def announce_recovery(self, *, is_coming: bool, is_committed: bool = False) -> None:
         """Tell the workers whether a snapshot is going to be restored, unless ``rule_out_recovery`` was called."""
         with self._lock:
+            self._generation.stop.will_restore |= is_committed
             if self._generation.stop.no_restore is None and (is_coming or self._has_announced_recovery):
                 self._has_announced_recovery = is_coming
                 for worker in self.current:

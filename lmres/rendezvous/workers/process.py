@@ -413,9 +413,13 @@ class WorkerProcess:
         assert self.returncode is not None
         return self.returncode
 
-    def release(self) -> None:
-        """Allow the worker to exit if it is waiting after an exception or is deferring a signal."""
-        self.progress.mark_stopping()
+    def release(self, *, will_restore: bool = False) -> None:
+        """Allow the worker to exit if it is waiting after an exception or is deferring a signal.
+
+        Args:
+            will_restore: Whether a plan restores a snapshot, so that the worker exits at once if it is blocked.
+        """
+        self.progress.mark_stopping(will_restore=will_restore)
         with contextlib.suppress(OSError):  # the worker is gone or never used the channel, so it does not wait
             self.pipe.channel.send(Release().encode(), socket.MSG_DONTWAIT | socket.MSG_NOSIGNAL)
 

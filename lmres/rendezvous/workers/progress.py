@@ -186,9 +186,9 @@ class ProgressPage:
         self._write(page.OUTAGE_TIMEOUT_OFFSET, outage_ms)
         self._write(page.REPLICA_TIMEOUT_OFFSET, replica_ms)
 
-    def mark_stopping(self) -> None:
+    def mark_stopping(self, *, will_restore: bool = False) -> None:
         """Tell the worker that it is being stopped, so that it no longer defers any signal."""
-        self._write(page.STOPPED_OFFSET, 1)
+        self._write(page.STOPPED_OFFSET, page.STOPPED_FOR_RESTORE if will_restore else page.STOPPED)
 
     def _write(self, offset: int, word: int) -> None:
         with self._lock, contextlib.suppress(OSError):
