@@ -1,21 +1,24 @@
-"""Compare this version of ``lmres`` with another one: the time from the launch of a healthy job to its first step.
+"""Measure the start of a healthy job: the time from its launch to its first steps, relative to plain torchrun.
 
-    python -m benchmarks.healthy_start PYTHON [--starts 5]
+    python -m benchmarks.healthy_start [--hosts 1 3] [--starts 5] [--steps 20]
 
-``PYTHON`` is an interpreter that has the other version installed. The versions take turns. Each start has two new hosts
-that share nothing, so the second one asks for the secret. That needs root.
+The launches take turns: plain torchrun with ``c10d``, the same command after ``lmres run --``, and torchrun with
+``--rdzv-backend=lm_resiliency``. Each start has new hosts that share nothing, with one worker each. That needs root.
+The hosts use the processors of this machine. One start of each launch comes first and is not counted, because it fills
+the file cache and writes the bytecode. Run nothing else on the machine.
 
-- ``plan``: seconds until both agents have the first plan. ``step``: until the first step
-- ``processor``: the processor time that all processes of one host have used by then, as the mean of both hosts
+- ``first step``: seconds from the launch until all ranks have completed a step
+- ``last step``: the same for ``--steps`` steps. Each computes for 50 ms, so work that is only deferred shows here.
+- ``processor``: the processor time that all processes have used by then
+
+Each figure is the median of the starts, and each ratio is relative to the median of plain torchrun.
 """
 
 from __future__ import annotations
 
 import argparse
 import contextlib
-import os
 import statistics
-import sys
 import tempfile
 import time
 from pathlib import Path
@@ -26,7 +29,13 @@ from benchmarks.measure import show
 from tests.e2e.kit.host_jobs import Job
 from tests.e2e.kit.separate_hosts import separate_hosts
 
-LINE = "lmres run -- torchrun --nnodes=2 --rdzv-backend=c10d --rdzv-endpoint=host0:29400 train.py"
+TORCHRUN = "torchrun --nnodes={hosts} --rdzv-endpoint=host0:29400 --rdzv-id=start"
+LAUNCHES = {
+    "torchrun": f"{TORCHRUN} --rdzv-backend=c10d",
+    "lmres run": f"lmres run -- {TORCHRUN} --rdzv-backend=c10d",
+    "backend": f"{TORCHRUN} --rdzv-backend=lm_resiliency --rdzv-conf=policy=default --max-restarts=3",
+}
+PROGRAM = Path(__file__).with_name("healthy_start_program.py")
 
 
 def processor_s(job: Job) -> float:
@@ -38,35 +47,59 @@ def processor_s(job: Job) -> float:
     return total_s
 
 
-def measure(python: str) -> dict[str, float]:
-    """Start one job, and return its figures."""
-    with tempfile.TemporaryDirectory(prefix="lmres-start-") as folder, separate_hosts(Path(folder)) as site:
-        hosts = [site.add("host0"), site.add("host1")]
+def measure(launch: str, hosts: int, steps: int) -> dict[str, float]:
+    """Start one job, and return its figures in seconds."""
+    line = f"{LAUNCHES[launch].format(hosts=hosts)} train.py"
+    with (
+        tempfile.TemporaryDirectory(prefix="lmres-start-") as folder,
+        separate_hosts(Path(folder), program=PROGRAM) as site,
+    ):
+        for number in range(hosts):
+            site.add(f"host{number}")
         start_s = time.time()
-        jobs = [host.run(LINE, PATH=f"{Path(python).parent}:{os.environ['PATH']}") for host in hosts]
-        site.wait("the plan", lambda: all(host.events("plan_committed") for host in hosts))
-        figures = {"plan s": time.time() - start_s, "plan processor s": statistics.mean(map(processor_s, jobs))}
-        jobs[0].wait_step(1)
-        return figures | {"step s": time.time() - start_s, "step processor s": statistics.mean(map(processor_s, jobs))}
+        jobs = [host.run(line) for host in site.hosts]
+
+        def await_step_s(step: int) -> float:
+            return max(float(job.wait_for(rf"^step {step} at (\S+)\n")[0]) for job in jobs) - start_s
+
+        figures = {"first step": await_step_s(1), "last step": await_step_s(steps)}
+        figures["processor"] = sum(map(processor_s, jobs))
+        if launch != "torchrun":
+            site.wait("the protection", lambda: any(job.find("the run is protected") for job in jobs))
+        return figures
+
+
+def compare(hosts: int, starts: int, steps: int) -> list[list[str]]:
+    """Let the launches take turns, and return a row for each."""
+    names = list(LAUNCHES)
+    found = {name: list[dict[str, float]]() for name in names}
+    for number in range(starts):
+        first = number % len(names)
+        for name in names[first:] + names[:first]:
+            figures = measure(name, hosts, steps)
+            found[name].append(figures)
+            print(f"{hosts} {name}:", *(f"{what} {value:.2f}" for what, value in figures.items()), sep="  ", flush=True)
+
+    rows = []
+    for name in names:
+        row = [str(hosts), name]
+        for what in found[name][0]:
+            ours, plain = (statistics.median(start[what] for start in found[each]) for each in (name, "torchrun"))
+            row += [f"{ours:.2f}", f"{ours / plain:.2f}"]
+        rows.append(row)
+    return rows
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("python", type=os.path.abspath)
-    parser.add_argument("--starts", type=int, default=5, help="of each version")
+    parser.add_argument("--hosts", type=int, nargs="+", default=[1, 3])
+    parser.add_argument("--starts", type=int, default=5, help="of each launch")
+    parser.add_argument("--steps", type=int, default=20)
     options = parser.parse_args()
-    pythons = {"other": options.python, "this": sys.executable}
-    starts = {name: list[dict[str, float]]() for name in pythons}
-    for number in range(options.starts):
-        for name in list(pythons)[:: 1 if number % 2 else -1]:
-            starts[name].append(measure(pythons[name]))
-            print(name, *(f"{what}={value:.2f}" for what, value in starts[name][-1].items()), flush=True)
-
-    rows = [["median", *pythons, "difference"]]
-    for what in starts["this"][0]:
-        other, this = (statistics.median(start[what] for start in starts[name]) for name in pythons)
-        rows.append([what, f"{other:.2f}", f"{this:.2f}", f"{this - other:+.2f}"])
-    show(rows)
+    for launch in LAUNCHES:
+        measure(launch, hosts=1, steps=1)
+    rows = [row for hosts in options.hosts for row in compare(hosts, options.starts, options.steps)]
+    show([["hosts", "launch", "first step s", "ratio", "last step s", "ratio", "processor s", "ratio"], *rows])
 
 
 if __name__ == "__main__":

@@ -225,7 +225,7 @@ def _choose_timings(run: PlannedRun, runs: Sequence[Sequence[Fault]]) -> tuple[T
 
     # Find the interval that ``interval_steps: auto`` would choose in the middle of the run, halfway between two faults.
     interval_config = IntervalConfig(
-        overhead_budget=checkpoint.overhead_budget,
+        overhead_budget=checkpoint.budget,
         max_interval_s=checkpoint.max_interval_s,
         run_s=end_s / 2,
         failures=int(end_s / 2 / mtbf_s),

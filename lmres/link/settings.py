@@ -46,6 +46,8 @@ class ResumeSettings:
     """The duration of the run before this worker started."""
     run_failures: int = 0
     """The number of failures during ``run_s``."""
+    failure_ages_s: Sequence[float] = ()
+    """How long ago the latest failures occurred. Empty if the budget must not yield to them."""
     slowdown_s: Sequence[float] = ()
     """The mean and the margin of the slowdown after a capture, if earlier workers of the run have measured it."""
     is_of_replica: bool = False

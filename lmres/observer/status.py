@@ -464,7 +464,7 @@ def _risks(status: RunStatus, view: StoreView, policy: Policy | None, step_s: fl
 
 
 def _overhead_budget(policy: Policy | None) -> float | None:
-    return policy.checkpoint.overhead_budget if policy and policy.checkpoint.interval_steps == AUTO else None
+    return policy.checkpoint.budget if policy and policy.checkpoint.interval_steps == AUTO else None
 
 
 def _has_dynamic_world(policy: Policy | None) -> bool:

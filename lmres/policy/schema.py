@@ -217,10 +217,10 @@ class Checkpoint(Section):
     max_interval_s: Annotated[float, Meta(gt=0, le=MAX_SECONDS)] | None = setting(
         None, "Limit on the snapshot interval in training time, which overrides overhead_budget; null: no limit."
     )
-    overhead_budget: Fraction = setting(
-        0.01,
-        "Target fraction of the training time for snapshots and replay. lmres status -v shows the total, which includes"
-        " monitoring.",
+    overhead_budget: Fraction | Auto = setting(
+        AUTO,
+        "Target fraction of the training time for snapshots and replay; auto: 0.01, which snapshots exceed as needed"
+        " while the last ten minutes had two faults. lmres status -v shows the total, which includes monitoring.",
     )
     replicas: Annotated[int, Meta(ge=1, le=64)] = setting(
         2, "Wanted copies of each snapshot, including the host's own; in different failure domains if possible."
@@ -235,6 +235,11 @@ class Checkpoint(Section):
         " measurement.",
     )
     durable: Durable = Durable()
+
+    @property
+    def budget(self) -> float:
+        """``overhead_budget`` as a number."""
+        return 0.01 if self.overhead_budget == AUTO else self.overhead_budget
 
     def problems(self) -> Iterator[tuple[str, str]]:
         if self.copy_network is not None and not all(map(_is_network, self.copy_network.split(","))):

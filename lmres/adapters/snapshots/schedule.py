@@ -46,6 +46,7 @@ def _create_interval_tuner(settings: ResumeSettings) -> IntervalTuner:
         replay_steps=settings.replay_every,
         run_s=settings.run_s,
         failures=settings.run_failures,
+        failure_ages_s=tuple(settings.failure_ages_s),
         is_quorum_mode=settings.is_of_replica,
         slowdown=SlowdownEstimate(*settings.slowdown_s) if settings.slowdown_s else None,
     )

@@ -6,6 +6,7 @@ M) (Young, CACM 1974). C is the time for which a capture blocks, plus the slowdo
 
 1. A snapshot is taken at least every ``MAX_INTERVAL_S``, so that replicas are compared.
 2. Snapshots and replay stay within the overhead budget. Monitoring is paid at any interval, so it does not count.
+   During a *burst* of failures, the default budget yields, and M is the time between the failures of the burst.
 3. A snapshot is taken for each checkpoint.
 4. A capture waits until the previous snapshot is safe, because it would find no buffer before.
 5. The interval does not exceed the policy's ``max_interval_s``.
@@ -39,6 +40,8 @@ INITIAL_MTBF_S = 600.0
 """The MTBF that is assumed at the start of a run. It also caps the estimate right after each failure."""
 MTBF_UPTIME_FACTOR = 4
 """Failures come in bursts, so the cap on the MTBF grows by this multiple of the time since the last failure."""
+BURST_S = 600.0
+"""A burst lasts while two failures are at most this old."""
 MAX_INTERVAL_S = 600.0
 INITIAL_INTERVAL_S = 5.0
 """The maximum training time between two captures until their cost is known."""
@@ -76,6 +79,7 @@ class IntervalConfig:
         replay_steps: The minimum number of steps between two replays, or 0 to disable replay.
         run_s: The duration of the run before this worker started.
         failures: The number of failures during that time.
+        failure_ages_s: How long before this worker's start the latest failures occurred. Empty if the budget is firm.
         is_quorum_mode: In quorum mode, a snapshot is needed only if all replicas are lost. That is assumed to be ten
             times rarer than a single failure, and the initial interval is longer.
         slowdown: What the run's previous workers have measured, if anything. A trial is then not needed.
@@ -90,6 +94,7 @@ class IntervalConfig:
     replay_steps: int = 0
     run_s: float = 0.0
     failures: int = 0
+    failure_ages_s: tuple[float, ...] = ()
     is_quorum_mode: bool = False
     slowdown: SlowdownEstimate | None = None
 
@@ -100,10 +105,15 @@ class IntervalConfig:
             return self.interval_steps
         return 64 if self.is_quorum_mode else 1
 
+    def burst_mtbf_s(self, uptime_s: float) -> float:
+        """Return the mean time between the failures of the current burst and now, or infinity if there is none."""
+        ages_s = [age_s + uptime_s for age_s in self.failure_ages_s if age_s + uptime_s <= BURST_S]
+        return max(ages_s) / (len(ages_s) - 1) if len(ages_s) > 1 else math.inf
+
     def expected_mtbf_s(self, uptime_s: float) -> float:
         """Estimate the mean time between failures after this worker has trained for ``uptime_s`` seconds."""
         mean_s = (INITIAL_MTBF_S + self.run_s + uptime_s) / (1 + self.failures)
-        expected_s = min(mean_s, INITIAL_MTBF_S + MTBF_UPTIME_FACTOR * uptime_s)
+        expected_s = min(mean_s, INITIAL_MTBF_S + MTBF_UPTIME_FACTOR * uptime_s, self.burst_mtbf_s(uptime_s))
         if self.is_quorum_mode:
             return expected_s * 10
         return expected_s
@@ -469,12 +479,13 @@ class IntervalTuner:
             "transfer": self._grid.up(TRANSFER_MARGIN * price.transfer_s / step_s),
             "device": self._grid.up(statistics.median(sample.copy_steps for sample in self._samples)),
         }
-        budget_steps = self._grid.up(price.cost_s / (share * step_s))
-        checkpoint_steps = self._checkpoint_steps(step_s)
-        if budget_steps <= checkpoint_steps:
-            lower_bounds["budget"] = budget_steps
-        else:
-            lower_bounds["files"] = int(checkpoint_steps)
+        if self.rules.burst_mtbf_s(self._uptime_s) == math.inf:
+            budget_steps = self._grid.up(price.cost_s / (share * step_s))
+            checkpoint_steps = self._checkpoint_steps(step_s)
+            if budget_steps <= checkpoint_steps:
+                lower_bounds["budget"] = budget_steps
+            else:
+                lower_bounds["files"] = int(checkpoint_steps)
         reason = max(lower_bounds, key=lower_bounds.__getitem__)
         return lower_bounds[reason], reason
 

@@ -187,7 +187,7 @@ class _CheckSchedule:
     """
 
     def __init__(self, policy: Policy, replicas: QuorumSession, fixed_interval: int) -> None:
-        self._budget = policy.checkpoint.overhead_budget
+        self._budget = policy.checkpoint.budget
         self._replicas = replicas
         self._fixed_interval = fixed_interval
         self._sync_every = replicas.config.sync_every

@@ -38,7 +38,7 @@ from lmres.gemini.protocol.link_summary import LinkSummary
 from lmres.gemini.protocol.messages import Rescue, RestoreRequest, SaveSnapshots
 from lmres.gemini.protocol.slowdown import SlowdownEstimate
 from lmres.link.settings import ResumeSettings
-from lmres.policy.schema import policy_to_dict
+from lmres.policy.schema import AUTO, policy_to_dict
 from lmres.rendezvous.agent.context import AgentContext
 from lmres.rendezvous.agent.run_notes import leave_beside_state
 from lmres.rendezvous.agent.set_aside import SetAsideStates
@@ -804,6 +804,10 @@ def worker_settings(
         finite_checks_since = last_fault.since
         finite_checks_until = last_fault.step
 
+    failure_ages_s = []
+    if checkpoint.overhead_budget == AUTO and not context.is_quorum_mode:  # a replica heals without a snapshot
+        failure_ages_s = [(plan.run_ms - at_ms) / 1000 for at_ms in plan.failed_at_ms or ()]
+
     return ResumeSettings(
         vault=str(context.state_dir / SOCKET_NAME),
         run_id=context.vault_name(plan.group),
@@ -811,13 +815,14 @@ def worker_settings(
         resume=context.policy.workers.resume,
         resume_step=plan.recovery_step,
         interval_steps=interval if isinstance(interval, int) else 0,
-        overhead_budget=checkpoint.overhead_budget,
+        overhead_budget=checkpoint.budget,
         max_interval_s=checkpoint.max_interval_s,
         files_s=durable.interval_s if durable.directory else None,
         files_steps=durable.interval_steps if durable.directory else None,
         run_folder=str(folder or ""),
         run_s=plan.run_ms / 1000,
         run_failures=plan.run_failures or 0,
+        failure_ages_s=failure_ages_s,
         slowdown_s=slowdown or (),
         is_of_replica=context.is_quorum_mode,
         topology=encode_topology(nodes=len(plan.active), local_world_size=context.local_world_size),

@@ -366,6 +366,7 @@ class Plan:
         checks_hosts: Whether nodes run pairwise host checks before they start their workers.
         crawls: The number of consecutive failures that each occurred only a step or two after the previous failure.
         run_failures: The number of failures within ``run_ms``. The snapshot interval adapts to this failure rate.
+        failed_at_ms: The values of ``run_ms`` at the latest of these failures.
         restarts_without_state: The number of restarts counted against ``RunConfig.restarts_without_state``.
         has_stopped_itself: Whether the program exited successfully before its last step, so that the next job continues
             the training.
@@ -432,6 +433,7 @@ class Plan:
     checks_hosts: bool | None = None
     crawls: int | None = None
     run_failures: int | None = None
+    failed_at_ms: tuple[int, ...] | None = None
     restarts_without_state: int | None = None
     has_stopped_itself: bool | None = None
     is_preempted: bool | None = None

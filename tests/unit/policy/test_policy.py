@@ -33,7 +33,7 @@ workers:
 checkpoint:
   enabled: true
   interval_steps: auto
-  overhead_budget: 0.01
+  overhead_budget: auto
   replicas: 2
   memory_limit_fraction: 0.5
   durable: {directory: null, interval_steps: null, interval_s: 600, keep: 2, keep_every: null}

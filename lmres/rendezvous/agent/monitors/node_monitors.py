@@ -76,7 +76,7 @@ class NodeMonitors:
             counts_always=policy.detection.record_collectives == "always",
             counts_until_step=plan.steps_made + RECURRENCE_STEPS if is_unexplained else 0,
             straggler_windows=policy.detection.straggler.windows,
-            overhead_budget=policy.checkpoint.overhead_budget,
+            overhead_budget=policy.checkpoint.budget,
             is_of_replica=self._context.is_quorum_mode,
         )
 

@@ -36,6 +36,9 @@ from lmres.scout.failures import failure_traits
 EvidenceWait = Literal["now", "brief", "window"]
 """How long to wait for more evidence before a commit: not at all, briefly, or for ``recovery.evidence_window_s``."""
 
+RECENT_FAILURES = 5
+"""A plan has the times of so many failures, from which the workers measure their current rate."""
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RecoveryCase:
@@ -135,10 +138,12 @@ def recovery_plan(
 
     cause = case.cause
     run_failures = newest.run_failures or 0
+    failed_at_ms = newest.failed_at_ms
     if cause is not None:
         failure_class = cause.failure_class
         if failure_traits(failure_class).simulated_as:
             run_failures += 1
+            failed_at_ms = (*(failed_at_ms or ()), case.run_ms)[-RECENT_FAILURES:]
     elif vacated:
         failure_class = vacated[0].failure_class
         cause = vacated[0].cause
@@ -171,6 +176,7 @@ def recovery_plan(
         checks_hosts=case.checks_hosts or None,
         crawls=case.low_progress_count or None,
         run_failures=run_failures or None,
+        failed_at_ms=failed_at_ms,
         restarts_without_state=newest.restarts_without_state,
         skipped=newest.skipped,
         troubles=newest.troubles,

@@ -95,9 +95,12 @@ def retried(plan: Plan, newest: Plan) -> Plan:
         hides_checkpoints=fallback.blames_user_checkpoint(plan.cause),
         own_failure=newest.fallback.own_failure,
     )
-    return replace(
-        plan, trial=newest.trial, fallback=strategy, steps_made=newest.steps_made, run_failures=newest.run_failures
-    )
+    return _uncounted(replace(plan, trial=newest.trial, fallback=strategy, steps_made=newest.steps_made), newest)
+
+
+def _uncounted(plan: Plan, newest: Plan) -> Plan:
+    """Leave a trial's failure out of the run's failure rate."""
+    return replace(plan, run_failures=newest.run_failures, failed_at_ms=newest.failed_at_ms)
 
 
 def may_repeat(newest: Plan, cause: Cause | None) -> bool:
@@ -140,9 +143,8 @@ def rolled_back(plan: Plan, newest: Plan) -> Plan:
         rejected_until_step=max(last_step, newest.rejected_until_step or 0),
         reason=f"{plan.reason}; code version {rejected.number} is rolled back to version {previous.number}",
         steps_made=min(plan.steps_made, newest.recovery_step),
-        run_failures=plan.run_failures if plan.failure_class == "node_lost" else newest.run_failures,
     )
-    return with_plan_id(plan)
+    return with_plan_id(plan if plan.failure_class == "node_lost" else _uncounted(plan, newest))
 
 
 def follow_snapshot(plan: Plan, newest: Plan) -> Plan:
