@@ -1,6 +1,6 @@
 """Measure the start of a healthy job: the time from its launch to its first steps, relative to plain torchrun.
 
-    python -m benchmarks.healthy_start [--hosts 1 3] [--starts 5] [--steps 20]
+    python -m benchmarks.healthy_start [--hosts 1 3] [--starts 5] [--steps 20] [--cold]
 
 The launches take turns: plain torchrun with ``c10d``, the same command after ``lmres run --``, and torchrun with
 ``--rdzv-backend=lm_resiliency``. Each start has new hosts that share nothing, with one worker each. That needs root.
@@ -12,6 +12,9 @@ the file cache and writes the bytecode. Run nothing else on the machine.
 - ``processor``: the processor time that all processes have used by then
 
 Each figure is the median of the starts, and each ratio is relative to the median of plain torchrun.
+
+The program imports only torch, so its first workers are forked. With ``--cold`` it begins by setting an environment
+variable. Then the first workers and the fork server each import torch, as for a program that uses other packages.
 """
 
 from __future__ import annotations
@@ -26,6 +29,7 @@ from pathlib import Path
 import psutil
 
 from benchmarks.measure import show
+from benchmarks.products import HERE
 from tests.e2e.kit.host_jobs import Job
 from tests.e2e.kit.separate_hosts import separate_hosts
 
@@ -35,7 +39,8 @@ LAUNCHES = {
     "lmres run": f"lmres run -- {TORCHRUN} --rdzv-backend=c10d",
     "backend": f"{TORCHRUN} --rdzv-backend=lm_resiliency --rdzv-conf=policy=default --max-restarts=3",
 }
-PROGRAM = Path(__file__).with_name("healthy_start_program.py")
+PROGRAM = HERE / "healthy_start.py"
+COLD_HEAD = 'import os\nos.environ["TOKENIZERS_PARALLELISM"] = "false"\n'
 
 
 def processor_s(job: Job) -> float:
@@ -47,12 +52,12 @@ def processor_s(job: Job) -> float:
     return total_s
 
 
-def measure(launch: str, hosts: int, steps: int) -> dict[str, float]:
+def measure(launch: str, source: str, hosts: int, steps: int) -> dict[str, float]:
     """Start one job, and return its figures in seconds."""
     line = f"{LAUNCHES[launch].format(hosts=hosts)} train.py"
     with (
         tempfile.TemporaryDirectory(prefix="lmres-start-") as folder,
-        separate_hosts(Path(folder), program=PROGRAM) as site,
+        separate_hosts(Path(folder), files={"train.py": source}) as site,
     ):
         for number in range(hosts):
             site.add(f"host{number}")
@@ -69,14 +74,14 @@ def measure(launch: str, hosts: int, steps: int) -> dict[str, float]:
         return figures
 
 
-def compare(hosts: int, starts: int, steps: int) -> list[list[str]]:
+def compare(source: str, hosts: int, starts: int, steps: int) -> list[list[str]]:
     """Let the launches take turns, and return a row for each."""
     names = list(LAUNCHES)
     found = {name: list[dict[str, float]]() for name in names}
     for number in range(starts):
         first = number % len(names)
         for name in names[first:] + names[:first]:
-            figures = measure(name, hosts, steps)
+            figures = measure(name, source, hosts, steps)
             found[name].append(figures)
             print(f"{hosts} {name}:", *(f"{what} {value:.2f}" for what, value in figures.items()), sep="  ", flush=True)
 
@@ -95,10 +100,12 @@ def main() -> None:
     parser.add_argument("--hosts", type=int, nargs="+", default=[1, 3])
     parser.add_argument("--starts", type=int, default=5, help="of each launch")
     parser.add_argument("--steps", type=int, default=20)
+    parser.add_argument("--cold", action="store_true", help="use a program whose first workers are not forked")
     options = parser.parse_args()
+    source = (COLD_HEAD if options.cold else "") + PROGRAM.read_text()
     for launch in LAUNCHES:
-        measure(launch, hosts=1, steps=1)
-    rows = [row for hosts in options.hosts for row in compare(hosts, options.starts, options.steps)]
+        measure(launch, source, hosts=1, steps=1)
+    rows = [row for hosts in options.hosts for row in compare(source, hosts, options.starts, options.steps)]
     show([["hosts", "launch", "first step s", "ratio", "last step s", "ratio", "processor s", "ratio"], *rows])
 
 
