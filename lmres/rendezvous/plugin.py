@@ -31,10 +31,12 @@ def create_handler(parameters: RendezvousParameters) -> RendezvousHandler:
             internal error in lmres.
     """
     from lmres.errors import ConfigError
+    from lmres.system.collector import importing
     from lmres.system.internal_errors import as_internal_error
 
     try:
-        from lmres.assembly import make_handler
+        with importing():
+            from lmres.assembly import make_handler
 
         return make_handler(parameters)
     except Exception as error:

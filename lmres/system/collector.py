@@ -44,3 +44,13 @@ def importing() -> Iterator[None]:
     with gc_paused():
         yield
         gc.freeze()
+
+
+@contextlib.contextmanager
+def importing_for_program() -> Iterator[None]:
+    """Like ``importing``, but the objects only move to the oldest generation, since some may become garbage."""
+    with gc_paused():
+        yield
+        if not gc.get_freeze_count():
+            gc.freeze()
+            gc.unfreeze()

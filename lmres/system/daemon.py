@@ -68,7 +68,8 @@ def start_detached(
     if inherit_sys_path:
         roots |= {str(Path(root).absolute()): None for root in sys.path[1:]}  # skip the script's directory
     # Append the directories, so that their modules cannot shadow the standard library.
-    code = f"import sys; sys.path.extend({[_ROOT, *roots]!r}); from {module} import main; main(sys.argv[1:])"
+    imports = f"sys.path.extend({[_ROOT, *roots]!r}); from {module} import main"
+    code = f"import gc, sys; gc.disable(); {imports}; gc.freeze(); gc.enable(); main(sys.argv[1:])"
 
     # Relative paths would break, because the daemon has a different working directory.
     paths = {name: path for name, path in os.environ.items() if _PATH_VARIABLE.fullmatch(name)}

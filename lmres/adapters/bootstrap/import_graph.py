@@ -40,8 +40,8 @@ class ImportGraph:
         self._installed: object = None
         self._loaded_lazily: list[list[str]] = [[]]
         """For each running import statement, the modules that ``import_module`` has loaded for it."""
-        self._origins: dict[str, list[str]] = {}
-        """Those modules for each name that a statement has taken from a package, which loads them only once."""
+        self._imports: list[tuple[str, object, Iterable[str], Iterable[str]]] = []
+        """The importer, the module, the names taken from it and those modules, for each import. Evaluated on demand."""
 
     def install(self) -> None:
         bootstrap: Any = vars(importlib)["_bootstrap"]
@@ -59,19 +59,15 @@ class ImportGraph:
                 module = original_import(name, globals, locals, fromlist, level)
             finally:
                 self._loaded_lazily.pop()
-            if self._originals is not None and fromlist:
-                name = str(getattr(module, "__dict__", {}).get("__name__", name))
-                members = [f"{name}.{member}" for member in fromlist]
-                origins = [origin for member in members for origin in self._origins.setdefault(member, loaded)]
-                self._add([name, *members, *origins])
-            elif self._originals is not None:
-                self._add([name])
+            if self._originals is not None:
+                imported = getattr(module, "__dict__", {}).get("__name__", name) if fromlist else name
+                self._imports.append((importing_module(sys._getframe().f_back), imported, fromlist or (), loaded or ()))
             return module
 
         def record_gcd_import(name: str, package: str | None = None, level: int = 0) -> Any:
             module = original_gcd_import(name, package, level)
             name = resolve_name("." * level + name, package)
-            self._add([name])
+            self._imports.append((importing_module(sys._getframe().f_back), name, (), ()))
             self._loaded_lazily[-1].append(name)
             return module
 
@@ -100,14 +96,18 @@ class ImportGraph:
             builtins.__import__ = original_import
         self._originals = None
 
-    def _add(self, names: Iterable[object]) -> None:
-        importer = importing_module(sys._getframe())
-        for name in names:
-            if importer and type(name) is str and name in sys.modules:
-                self._importers.setdefault(name, set()).add(importer)
+    def _evaluate_imports(self) -> None:
+        origins: dict[str, Iterable[str]] = {}  # a package loads the modules behind a name only for the first importer
+        for importer, module, fromlist, loaded in self._imports:
+            members = [f"{module}.{member}" for member in fromlist]
+            names = [module, *members, *(origin for member in members for origin in origins.setdefault(member, loaded))]
+            for name in names:
+                if importer and type(name) is str and name in sys.modules:
+                    self._importers.setdefault(name, set()).add(importer)
 
     def dependents(self, modules: Iterable[str]) -> list[str]:
         """Return these modules, their submodules, and all modules that import any of them, directly or not."""
+        self._evaluate_imports()
         children: dict[str, list[str]] = {}
         for name in list(sys.modules):
             children.setdefault(name.rpartition(".")[0], []).append(name)

@@ -142,7 +142,7 @@ class Preimporter:
         self._working_dir = os.getcwd()  # noqa: PTH109
         self._environ = EnvReadTracker(on_read)
         self.tasks = TaskTracker(on_task)
-        self.graph = ImportGraph(self.tasks.attribute_to)
+        self.graph = ImportGraph(self.tasks.on_switch)
         self._device_counts = DeviceCountProxy()
         self.changed_variables: dict[str, str | None] = {}
         """The environment variables that the imports have changed. None marks a deleted variable."""
@@ -367,8 +367,16 @@ class TaskTracker:
         """Describes what each of these modules starts."""
         self._on_task = on_task
         self._known_ids = {str(os.getpid())}
+        self._last_tasks: object = None
         self._unchecked: dict[str, str] = {}
         """The module that was running when a task appeared, by the task's id."""
+
+    def on_switch(self, module: str) -> None:
+        """Call ``attribute_to`` if the tasks look different. This runs twice for each module, so it must be quick."""
+        tasks = os.stat("/proc/self/task").st_nlink, _child_ids()  # noqa: PTH116 (each thread is a link)
+        if tasks != self._last_tasks:
+            self._last_tasks = tasks
+            self.attribute_to(module)
 
     def attribute_to(self, module: str) -> None:
         """Attribute the tasks that have appeared since the last call to ``module``."""
@@ -408,6 +416,10 @@ def _thread_ids() -> list[str]:
 
 
 def _child_ids() -> list[str]:
+    try:
+        os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)
+    except ChildProcessError:  # the usual case, for which this call is ten times as quick
+        return []
     fd = os.open(f"/proc/self/task/{os.getpid()}/children", os.O_RDONLY)  # ``open`` is patched, and slower
     try:
         return os.read(fd, 65536).decode().split()

@@ -21,6 +21,7 @@ _PACKAGE_DIR = __file__.removesuffix(os.sep.join(("adapters", "interpose", "comp
 
 def exclude_from_compilation() -> None:
     """Register the skip rule for lmres as soon as Dynamo is imported."""
+    when_imported("torch._dynamo", lambda _: None, "the start takes longer")  # see ``imports.LARGE_MODULES``
     when_imported("torch._dynamo.trace_rules", _add_skip_rule, "torch.compile may compile internal lmres functions")
 
 

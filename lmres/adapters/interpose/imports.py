@@ -14,9 +14,12 @@ from lmres.system.log_output import write_log_line
 TYPE_CHECKING = False  # defined here because importing typing takes longer than everything else
 if TYPE_CHECKING:
     from collections.abc import Callable
+    from contextlib import AbstractContextManager
     from importlib.machinery import ModuleSpec
     from types import ModuleType
     from typing import Any
+
+LARGE_MODULES = ("torch", "torch._dynamo")
 
 
 def when_imported(name: str, callback: Callable[[ModuleType], None], failure_warning: str) -> None:
@@ -45,6 +48,15 @@ def prepend_finder(finder: Any) -> None:
 
 def remove_finder(finder: Any) -> None:
     sys.meta_path.remove(finder)
+
+
+def _import_context(name: str) -> AbstractContextManager[None]:
+    """Pause the garbage collector for ``LARGE_MODULES``. The time that this saves pays for lmres's own imports."""
+    from contextlib import nullcontext
+
+    from lmres.system.collector import importing_for_program
+
+    return importing_for_program() if name in LARGE_MODULES else nullcontext()
 
 
 def _is_initializing(module: ModuleType | None) -> bool:
@@ -143,8 +155,9 @@ class ImportWatcher:
             def exec_module(self, module: ModuleType) -> None:
                 self.__class__ = loader_class
                 # Bypass the instance attribute, which another hook may have set to a wrapper of this method.
-                loader_class.exec_module(self, module)
-                watch._run_callbacks(name, module)
+                with _import_context(name):
+                    loader_class.exec_module(self, module)
+                    watch._run_callbacks(name, module)
 
             def __reduce_ex__(self, protocol: object) -> tuple[object, ...]:
                 import copyreg

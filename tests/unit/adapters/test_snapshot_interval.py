@@ -40,7 +40,7 @@ CHOICES = {
     "after a failure an old run is young again": ({"run_s": 30 * DAY_S, "failures": 1}, SHORT, 96, "failures"),
     "the budget wins with slow steps": ({}, COSTLY, 7, "budget"),
     "it yields to two recent failures": ({"failure_ages_s": (60, 0)}, COSTLY, 3, "failures"),
-    "more so to many": ({"failure_ages_s": (60, 45, 30, 15, 0)}, COSTLY | {"for_s": 90}, 1, "failures"),
+    "more so to many": ({"failure_ages_s": (60, 45, 30, 15, 0)}, COSTLY, 2, "failures"),
     "but not to one": ({"failure_ages_s": (700, 0)}, COSTLY, 7, "budget"),
     "and only for ten minutes": ({"failure_ages_s": (500, 0)}, COSTLY, 7, "budget"),
     "replay has a share of it": ({"replay_steps": 10}, COSTLY, 10, "budget"),
