@@ -105,11 +105,12 @@ def serve() -> Callable[[], None]:
         while True:
             if "modules" in message:
                 files.watch_files()  # a module may store ``open``, and read the worker's configuration with it
+                gc.disable()  # imports leave almost no garbage, and searching for it takes a fifth of their time
                 preimporter.import_modules(message["modules"])
                 patches.remove(table.PINNED_FILES)
                 output.check_size()
-                gc.collect()
                 gc.freeze()  # otherwise garbage collection in a worker would touch all copy-on-write pages
+                gc.enable()
                 _send(channel, {"kind": "ready", "pid": os.getpid(), **preimporter.summary()})
             elif "dependents" in message:
                 _send(channel, {"kind": "dependents", "modules": preimporter.graph.dependents(message["dependents"])})
@@ -336,6 +337,8 @@ def _become_worker(
             sys.modules[name].rank_zero_only.rank = RANK_READERS[name](sys.modules[name])
         if "numpy.random" in sys.modules:
             sys.modules["numpy.random"].seed()  # otherwise all workers would draw the same numbers
+        if "torch" in sys.modules:
+            sys.modules["torch"].default_generator.seed()
     except BaseException as error:  # fall back to a cold start
         for fd, worker_fd in zip((1, 2), stream_fds, strict=True):
             with contextlib.suppress(OSError):  # already connected

@@ -22,6 +22,7 @@ from lmres.rendezvous.agent.context import AgentContext, now_ms, start_thread
 from lmres.rendezvous.protocol.control_cycle import CycleOutcome
 from lmres.rendezvous.protocol.records import NVLINKS, RDMA_PORTS, HostFingerprint, ProgramImports
 from lmres.rendezvous.protocol.view import StoreView
+from lmres.rendezvous.workers.first_fork import may_fork_first_workers
 from lmres.rendezvous.workers.fork_safety import WorkerLaunch
 from lmres.rendezvous.workers.warm_start import ForkServer
 from lmres.scout.health import rdma
@@ -69,9 +70,10 @@ class Readiness:
         self._partial_imports: tuple[str, ...] = ()
         self._next_partial_list_ms = 0
         if context.attaches_to_workers and context.policy.workers.warm:
-            self.fork_server = ForkServer(
-                context.guardian, token=token, launch=launch, preload=context.policy.workers.preload
-            )
+            preload = context.policy.workers.preload
+            if not isinstance(preload, bool):
+                preload = launch is not None and may_fork_first_workers(launch)
+            self.fork_server = ForkServer(context.guardian, token=token, launch=launch, preload=preload)
             if is_trusted():
                 self._caches = CompilerCaches(context, store.clone(), is_trusted=is_trusted)
 
