@@ -66,8 +66,9 @@ def _rewrite_launches(request: RunRequest, api: ModuleType) -> None:
     original_launch_agent = api.launch_agent
 
     def launch_agent(config: LaunchConfig, entrypoint: object, words: list[object], **kwargs: object) -> object:
-        from lmres.prefix.rewrite import rewrite_launch
-        from lmres.prefix.unsupported import unsupported_reason
+        with importing():
+            from lmres.prefix.rewrite import rewrite_launch
+            from lmres.prefix.unsupported import unsupported_reason
 
         launch = functools.partial(original_launch_agent, config, entrypoint, words, **kwargs)
         if reason := unsupported_reason(config, entrypoint):

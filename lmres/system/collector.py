@@ -41,7 +41,9 @@ def importing() -> Iterator[None]:
 
     Modules live as long as the process, so scanning them is in vain. Only use this in lmres's own processes.
     """
-    with gc_paused():
+    from lmres.system.lazy_dataclasses import compiling_lazily
+
+    with gc_paused(), compiling_lazily():
         yield
         gc.freeze()
 

@@ -15,9 +15,11 @@ import subprocess
 import sys
 import time
 from collections.abc import Iterator, Sequence
+from importlib import import_module
 from pathlib import Path
 from types import ModuleType
 
+from lmres.system.collector import importing
 from lmres.system.linux import JOB_SIGNALS
 from lmres.system.oom_score import set_oom_score
 
@@ -68,8 +70,7 @@ def start_detached(
     if inherit_sys_path:
         roots |= {str(Path(root).absolute()): None for root in sys.path[1:]}  # skip the script's directory
     # Append the directories, so that their modules cannot shadow the standard library.
-    imports = f"sys.path.extend({[_ROOT, *roots]!r}); from {module} import main"
-    code = f"import gc, sys; gc.disable(); {imports}; gc.freeze(); gc.enable(); main(sys.argv[1:])"
+    code = f"import sys; sys.path.extend({[_ROOT, *roots]!r}); from {__name__} import run; run({module!r})"
 
     # Relative paths would break, because the daemon has a different working directory.
     paths = {name: path for name, path in os.environ.items() if _PATH_VARIABLE.fullmatch(name)}
@@ -89,6 +90,13 @@ def start_detached(
         )
     set_oom_score(process.pid, oom_score)
     return process
+
+
+def run(module: str) -> None:
+    """The entry point of the process that ``start_detached`` starts."""
+    with importing():
+        main = import_module(module).main
+    main(sys.argv[1:])
 
 
 def init_daemon(listener_fd: int, *, max_open_files: int) -> socket.socket:

@@ -9,16 +9,7 @@ from lmres.adapters.runtime.reporter import Reporter
 from lmres.adapters.snapshots.own_checkpoints import WorkerCheckpoints
 from lmres.gemini.client.mapped import RestoredSnapshot
 from lmres.gemini.client.worker import WorkerVault
-from lmres.link.settings import ResumeSettings
-
-_DECLARED_ATTACHMENT = "lmres.adapters.declared.attachment:DeclaredAttachment"
-_PROGRAM_ATTACHMENT = "lmres.autoresume.attachment:ProgramAttachment"
-"""The entry point of the layer that resumes unchanged programs. The core does not import that layer."""
-
-
-def attachment_entry_point(settings: ResumeSettings) -> str:
-    """Return the class of the attachment, as ``module:Class``."""
-    return _DECLARED_ATTACHMENT if settings.resume == "declared" else _PROGRAM_ATTACHMENT
+from lmres.link.settings import ATTACHMENTS, ResumeSettings
 
 
 def build(
@@ -72,7 +63,7 @@ def build(
         on_failure=fail,
         before_fault_exit=before_fault_exit,
     )
-    attachment: Attachment = resolve_name(attachment_entry_point(settings))(context)
+    attachment: Attachment = resolve_name(ATTACHMENTS[settings.resume])(context)
     if restored is not None:
         attachment.resume(restored)
     attachment.install_adapters()

@@ -36,7 +36,7 @@ from lmres.link.environment import ALONE_VARIABLE, is_declared_mode
 from lmres.link.files import LOCAL_BUNDLES_DIR
 from lmres.link.messages import AbortBuffer, LogLine, ModelBuilt, WatchStatus
 from lmres.link.page import EVENT, EVENT_OFFSET
-from lmres.link.settings import ResumeSettings, WatchSettings
+from lmres.link.settings import ATTACHMENTS, ResumeSettings, WatchSettings
 from lmres.system import python_support
 from lmres.system.log_output import set_agent_log_sink, write_log_line
 from lmres.system.torch_support import missing_torch_api_message
@@ -233,9 +233,9 @@ def _start_protection(encoded_settings: str, session: WorkerSession, counter: St
         if settings.is_managed:
             session.set_manager_handoff((settings, counter))
             return
-        from lmres.adapters.bootstrap.assemble import attachment_entry_point, build
+        from lmres.adapters.bootstrap.assemble import build
 
-        session.requested_modules.append(attachment_entry_point(settings).partition(":")[0])
+        session.requested_modules.append(ATTACHMENTS[settings.resume].partition(":")[0])
         if ALONE_VARIABLE in os.environ:
             rank = os.environ.get("RANK", "0")
         else:

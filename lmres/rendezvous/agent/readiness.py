@@ -16,6 +16,7 @@ from importlib import metadata
 
 from lmres.link.messages import CompileCacheUpdated, FirstStep, ImportedModules, LinkMessage, PartialImports
 from lmres.link.modules import LATE_IMPORT_PREFIX, LOAD_TIME_ENV_PREFIXES, env_name_of, pack, unpack, without_value
+from lmres.link.settings import ATTACHMENTS
 from lmres.rendezvous.agent.code.command import with_arguments
 from lmres.rendezvous.agent.compiler_caches import CompilerCaches
 from lmres.rendezvous.agent.context import AgentContext, now_ms, start_thread
@@ -73,7 +74,11 @@ class Readiness:
             preload = context.policy.workers.preload
             if not isinstance(preload, bool):
                 preload = launch is not None and may_fork_first_workers(launch)
-            self.fork_server = ForkServer(context.guardian, token=token, launch=launch, preload=preload)
+            attachment_module, _, _ = ATTACHMENTS[context.policy.workers.resume].partition(":")
+            own_imports = (attachment_module,) if context.policy.checkpoint.enabled else ()
+            self.fork_server = ForkServer(
+                context.guardian, token=token, launch=launch, preload=preload, own_imports=own_imports
+            )
             if is_trusted():
                 self._caches = CompilerCaches(context, store.clone(), is_trusted=is_trusted)
 

@@ -136,9 +136,19 @@ class ForkServer:
         token: The value of ``LMRES_WORKER_TOKEN`` for forked workers.
         launch: The expected launch of this node's first worker, if known. An actual launch replaces it.
         preload: Whether to start the server immediately, so that the first generation of workers is forked too.
+        own_imports: Further modules of lmres that the workers are known to import.
     """
 
-    def __init__(self, guardian: Guardian, *, token: str, launch: WorkerLaunch | None, preload: bool) -> None:
+    def __init__(
+        self,
+        guardian: Guardian,
+        *,
+        token: str,
+        launch: WorkerLaunch | None,
+        preload: bool,
+        own_imports: tuple[str, ...] = (),
+    ) -> None:
+        self._own_imports = own_imports
         self._guardian = guardian
         self._token = token
         self._preload = preload
@@ -485,7 +495,7 @@ class ForkServer:
         late_imports = {name[1:] for name in names if name.startswith(LATE_IMPORT_PREFIX)}
         skipped = {*server.requested_imports, *late_imports}
         if self._default_imports_only or not names:
-            names += DEFAULT_IMPORTS
+            names += DEFAULT_IMPORTS + self._own_imports
 
         # The same assignment may occur several times, so assignments are skipped by position.
         assignments_to_skip = len([name for name in server.requested_imports if has_value(name)])
