@@ -14,6 +14,9 @@ itself: so take more starts, not more blocks. A young run also captures more oft
 
 - ``step``: mean time of a step in ms; ``ratio``: relative to ``c10d``
 - ``median``: median of the ratios of the starts. Each has all captures of its blocks.
+- ``error``: the standard error of that median. A difference of less than twice the error needs more starts.
+- ``beside %``: the processor time that all processes but the workers take in addition, relative to that of the workers
+  with ``c10d``. It hardly varies. The ranks wait for each other, so it delays a step by up to twice as much.
 - ``middle``: median of the ratios of neighbouring blocks. It hides rare delays, but also other load on the machine.
 - ``cpu``: processor time of all processes per step, relative to ``c10d``. It is the median of the starts, and
   ``cpu range`` has the least and the most.
@@ -59,6 +62,8 @@ BLOCK_S = 2.0
 FIRST_S = 0.2
 """The beginning of a block, which is not counted."""
 SETTLE_S = 8.0
+MEDIAN_ERROR = 1.25
+"""The standard error of a median, relative to that of a mean."""
 SIZES = {10: (64, 1, 2), 40: (128, 2, 6), 150: (256, 3, 6)}
 """Step time in ms (roughly) to width, layers and batch of the model."""
 
@@ -102,6 +107,10 @@ class Blocks:
     @property
     def total_cpu_ms(self) -> float:
         return sum(map(self.cpu_ms, KINDS))
+
+    @property
+    def beside_ms(self) -> float:
+        return self.total_cpu_ms - self.cpu_ms("worker")
 
     def cpu_ms(self, kind: str) -> float:
         return 1000 * self.cpu_s.get(kind, 0.0) / self.made
@@ -230,6 +239,8 @@ def row(name: str, part: str, pairs: list[tuple[Blocks, Blocks]], shown: list[fl
         "step ms": round(ours.step_ms, 2),
         "ratio": round(ours.step_ms / plain.step_ms, 3),
         "median": round(statistics.median(ratios), 3),
+        "error": round(MEDIAN_ERROR * statistics.stdev(ratios) / len(ratios) ** 0.5, 3) if len(ratios) > 1 else "-",
+        "beside %": round(100 * (ours.beside_ms - plain.beside_ms) / plain.cpu_ms("worker"), 1),
         "min to max": f"{min(ratios):.3f} to {max(ratios):.3f}",
         "shown %": round(100 * statistics.median(shown), 1) if shown else "-",
         "measured %": round(100 * (statistics.median(ratios) - 1), 1),
