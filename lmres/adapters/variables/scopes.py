@@ -182,6 +182,19 @@ def _assigned_attributes(code: CodeType) -> dict[str, set[str]]:
     return attributes
 
 
+def _user_source(module: object) -> str | None:
+    source = vars(module).get("__file__") if type(module) is ModuleType else None
+    return source if isinstance(source, str) and is_user_file(source) else None
+
+
+_INSTALLED_MODULES = {
+    id(module): module
+    for module in list(sys.modules.values())
+    if type(module) is ModuleType and "__file__" in vars(module) and _user_source(module) is None
+}
+"""Those that the fork server has seen. A warm worker skips them, since reading a module copies its memory pages."""
+
+
 @functools.lru_cache(maxsize=1)
 def _user_module_globals(count: int, main: object) -> Sequence[dict[str, object]]:
     """Return the globals of the user's modules in or below the main module's directory.
@@ -197,10 +210,8 @@ def _user_module_globals(count: int, main: object) -> Sequence[dict[str, object]
 
     namespaces = []
     for module in list(sys.modules.values()):
-        if type(module) is not ModuleType:
-            continue
-        source = vars(module).get("__file__")
-        if isinstance(source, str) and is_user_file(source) and os.path.abspath(source).startswith(folder):  # noqa: PTH100
+        source = None if id(module) in _INSTALLED_MODULES else _user_source(module)
+        if source is not None and os.path.abspath(source).startswith(folder):  # noqa: PTH100
             namespaces.append(vars(module))
     return namespaces
 

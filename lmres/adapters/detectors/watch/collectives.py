@@ -427,10 +427,18 @@ def _describe(tensor: torch.Tensor, dtype_only: bool) -> tuple[bytes, int]:
     return _format_spec(tensor.dtype, None if dtype_only else tensor.shape), device_index
 
 
+_OPS = {
+    name: getattr(getattr(torch.ops, name.partition("::")[0]), name.partition("::")[2]).default
+    for name in torch._C._dispatch_get_all_op_names()
+    if name.startswith(("c10d::", "_c10d_functional::")) and "." not in name
+}
+"""Looked up at the import, which the fork server does for all warm workers."""
+
+
 def _hookable_ops(library: str) -> list[str]:
     """Return the names of a library's operators that have no kernel for ``_DISPATCH_KEY``, ignoring named overloads."""
     prefix = f"{library}::"
-    names = {name for name in torch._C._dispatch_get_all_op_names() if name.startswith(prefix) and "." not in name}
+    names = (name for name in _OPS if name.startswith(prefix))
     without_kernel = (name for name in names if not torch._C._dispatch_has_kernel_for_dispatch_key(name, _DISPATCH_KEY))
     return sorted(name.removeprefix(prefix) for name in without_kernel)
 
