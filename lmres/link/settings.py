@@ -12,11 +12,6 @@ from lmres.link.environment import CHECKPOINT_VARIABLE, WATCH_VARIABLE
 
 ResumeMode = Literal["auto", "declared"]
 Acceptance = Literal["equivalent", "exact", "any"]
-ATTACHMENTS: Mapping[ResumeMode, str] = {
-    "auto": "lmres.autoresume.attachment:ProgramAttachment",
-    "declared": "lmres.adapters.declared.attachment:DeclaredAttachment",
-}
-"""The class that protects a worker, as ``module:Class``. The core does not import the layer that the first is in."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -9,7 +9,8 @@ from lmres.adapters.runtime.reporter import Reporter
 from lmres.adapters.snapshots.own_checkpoints import WorkerCheckpoints
 from lmres.gemini.client.mapped import RestoredSnapshot
 from lmres.gemini.client.worker import WorkerVault
-from lmres.link.settings import ATTACHMENTS, ResumeSettings
+from lmres.link.attachments import ATTACHMENTS
+from lmres.link.settings import ResumeSettings
 
 
 def build(

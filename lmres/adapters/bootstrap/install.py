@@ -32,11 +32,12 @@ from lmres.adapters.runtime.agent_link import WorkerSession
 from lmres.adapters.runtime.reporter import Reporter
 from lmres.adapters.runtime.steps import StepCounter
 from lmres.errors import ResumeError, StateError
+from lmres.link.attachments import ATTACHMENTS
 from lmres.link.environment import ALONE_VARIABLE, is_declared_mode
 from lmres.link.files import LOCAL_BUNDLES_DIR
 from lmres.link.messages import AbortBuffer, LogLine, ModelBuilt, WatchStatus
 from lmres.link.page import EVENT, EVENT_OFFSET
-from lmres.link.settings import ATTACHMENTS, ResumeSettings, WatchSettings
+from lmres.link.settings import ResumeSettings, WatchSettings
 from lmres.system import python_support
 from lmres.system.log_output import set_agent_log_sink, write_log_line
 from lmres.system.torch_support import missing_torch_api_message

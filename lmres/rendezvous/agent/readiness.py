@@ -14,9 +14,9 @@ import threading
 from collections.abc import Callable, Collection, Iterator
 from importlib import metadata
 
+from lmres.link.attachments import ATTACHMENTS
 from lmres.link.messages import CompileCacheUpdated, FirstStep, ImportedModules, LinkMessage, PartialImports
 from lmres.link.modules import LATE_IMPORT_PREFIX, LOAD_TIME_ENV_PREFIXES, env_name_of, pack, unpack, without_value
-from lmres.link.settings import ATTACHMENTS
 from lmres.rendezvous.agent.code.command import with_arguments
 from lmres.rendezvous.agent.compiler_caches import CompilerCaches
 from lmres.rendezvous.agent.context import AgentContext, now_ms, start_thread
