@@ -10,6 +10,7 @@ import pytest
 
 from lmres.link.messages import LinkReader
 from lmres.rendezvous.agent.context import now_ms
+from lmres.rendezvous.agent.recovery_cost import RecoveryCost
 from lmres.rendezvous.agent.reporting import recoveries
 from lmres.rendezvous.protocol.plan import Cause, Fallback, Plan
 from tests.golden.story import started
