@@ -1,32 +1,27 @@
 """Draw the results of ``benchmarks/finish.py``: one bar for each product, divided into training and time lost.
 
-    python -m benchmarks.finish_chart FILE.json FILE.svg
-
-A bar is the product's median run (the slower one of two), and the line at its end is the range of all runs. The picture
-has no background, and its colors are legible on light and on dark pages.
+A bar is the product's median run (the slower one of two), and the line at its end is the range of all runs. The rivals
+at their defaults get no bar, because theirs would dwarf the others. The picture has no background, and its colors are
+legible on light and on dark pages.
 """
 
 from __future__ import annotations
 
-import argparse
-import json
-import math
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from html import escape
-from pathlib import Path
-from typing import Any
 
-from benchmarks.finish_score import BASELINE, KINDS, LABELS, OURS, Outcome, Run, baseline_s, losses, outcomes
+from benchmarks.finish_report import LABELS, OURS, Outcome, Results, outcomes
+from benchmarks.finish_score import BASELINE, KINDS, STEP_S, STEPS, Run, losses
 
 WIDTH = 880
-BARS_LEFT = 200
-BARS_WIDTH = 480
+BARS_LEFT = 160
+BARS_WIDTH = 520
 BARS_TOP = 84
 ROW_HEIGHT = 36
 BAR_HEIGHT = 22
 INK = "#737b85"
 """Its contrast is above 4:1 on white and on GitHub's dark background."""
-COLORS = {"training": "#a4adb8", "kill": "#2f81d6", "power": "#e08a1e", "hang": "#a765c9"}
+COLORS = {"start": "#5f9e7a", "training": "#a4adb8", "kill": "#2f81d6", "power": "#e08a1e", "hang": "#a765c9"}
 
 
 def text(x: float, y: float, words: str, style: str = "") -> str:
@@ -39,53 +34,51 @@ def box(x: float, y: float, width: float, height: float, *, part: str) -> str:
 
 def legend() -> Iterator[str]:
     x = BARS_LEFT
-    for part, words in {"training": "training", **KINDS}.items():
+    for part, words in {"start": "start", "training": "training", **KINDS}.items():
         yield box(x, BARS_TOP - 25, 12, 12, part=part)
         yield text(x + 17, BARS_TOP - 14, words)
         x += 44 + 7 * len(words)
 
 
-def parts_of(run: Run, results: Mapping[str, Any]) -> dict[str, float]:
-    """Divide the time of a finished run among the training and the kinds of faults."""
-    steps = results["setup"]["steps"]
-    costs = losses(run, steps, baseline_s(results) / steps)
-    lost = {kind: max(0.0, sum(cost for each, cost in costs if each == kind)) for kind in KINDS}
-    return {"training": run["total_s"] - sum(lost.values()), **lost}
+def parts_of(run: Run, step_s: float) -> dict[str, float]:
+    """Divide the time of a finished run among the start, the training and the faults."""
+    costs = losses(run, step_s)
+    lost = {kind: max(0.0, costs.get(kind, 0.0)) for kind in KINDS}
+    return {"start": run["start_s"], "training": run["total_s"] - run["start_s"] - sum(lost.values()), **lost}
 
 
-def row(name: str, outcome: Outcome, results: Mapping[str, Any], scale: float) -> Iterator[str]:
+def has_bar(name: str, outcome: Outcome) -> bool:
+    return not outcome.is_cut_off and not name.endswith("-defaults")
+
+
+def row(name: str, outcome: Outcome, scale: float) -> Iterator[str]:
     """Yield a product's label, bar, range and figures, with the top of the bar at 0."""
     style = 'font-weight="bold"' if name in OURS else ""
-    finished = list(filter(math.isfinite, outcome.totals_s))
-    unfinished = f"{len(outcome.runs) - len(finished)} of {len(outcome.runs)} unfinished"
     yield text(BARS_LEFT - 10, 16, LABELS[name], f'text-anchor="end" {style}')
-    if math.isinf(outcome.lost_s):
-        yield text(BARS_LEFT, 16, f"{unfinished} after {results['setup']['limit']:g} s", style)
+    figures = f"{outcome.total_s:.1f} s" + ("" if name == BASELINE else f" ({outcome.lost_s:.1f} s lost)")
+    if not has_bar(name, outcome):
+        yield text(BARS_LEFT, 16, f"unfinished after {outcome.total_s:.0f} s" if outcome.is_cut_off else figures, style)
         return
 
     x = float(BARS_LEFT)
-    for part, seconds in parts_of(outcome.runs[len(outcome.runs) // 2], results).items():
+    for part, seconds in parts_of(outcome.runs[len(outcome.runs) // 2], outcome.step_s).items():
         yield box(x, 0, seconds * scale, BAR_HEIGHT, part=part)
         x += seconds * scale
-    low, high = (BARS_LEFT + seconds * scale for seconds in (finished[0], finished[-1]))
+    low, high = (BARS_LEFT + outcome.finished[index]["total_s"] * scale for index in (0, -1))
     yield f'<path d="M{low:.1f} 25v4m0 -2H{high:.1f}m0 -2v4" stroke="{INK}" fill="none"/>'
-    figures = f"{baseline_s(results) + outcome.lost_s:.1f} s"
-    if name != BASELINE:
-        figures += f" ({outcome.lost_s:.1f} s lost)"
     yield text(high + 8, 16, figures, style)
-    if len(finished) < len(outcome.runs):
-        yield text(high + 8, 29, unfinished, 'font-size="11"')
+    if unfinished := len(outcome.runs) - len(outcome.finished):
+        yield text(high + 8, 29, f"{unfinished} of {len(outcome.runs)} unfinished", 'font-size="11"')
 
 
-def chart(results: Mapping[str, Any]) -> str:
-    found = outcomes(results)
-    setup = results["setup"]
-    scale = BARS_WIDTH / max(run["total_s"] or 0 for run in results["runs"])
-    runs = min(len(outcome.runs) for outcome in found.values())
-    title = f"Time to finish {setup['steps']} steps with {len(setup['faults'])} faults"
+def chart(results: Results) -> str:
+    found = dict(sorted(outcomes(results).items(), key=lambda item: item[1].lost_s))
+    bars = [outcome for name, outcome in found.items() if has_bar(name, outcome)]
+    scale = BARS_WIDTH / max(outcome.finished[-1]["total_s"] for outcome in bars)
+    title = f"Time to finish {STEPS} steps with {len(KINDS)} faults"
     method = (
-        f"Medians and ranges of {runs} runs on CPUs. A step sleeps {setup['step_s']} s in place of a GPU. "
-        f"All hang timeouts are {setup['timeout']} s."
+        f"Medians and ranges of {min(len(outcome.runs) for outcome in bars)} runs on CPUs; one run at the defaults. "
+        f"A step sleeps {STEP_S} s in place of a GPU. lmres has no timeout set."
     )
     height = BARS_TOP + ROW_HEIGHT * len(found)
     lines = [
@@ -97,18 +90,6 @@ def chart(results: Mapping[str, Any]) -> str:
         *legend(),
     ]
     for index, (name, outcome) in enumerate(found.items()):
-        lines += [f'<g transform="translate(0 {BARS_TOP + ROW_HEIGHT * index})">', *row(name, outcome, results, scale)]
+        lines += [f'<g transform="translate(0 {BARS_TOP + ROW_HEIGHT * index})">', *row(name, outcome, scale)]
         lines.append("</g>")
     return "\n".join([*lines, "</svg>", ""])
-
-
-def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("results", type=Path)
-    parser.add_argument("picture", type=Path)
-    options = parser.parse_args()
-    options.picture.write_text(chart(json.loads(options.results.read_text())))
-
-
-if __name__ == "__main__":
-    main()

@@ -1,4 +1,4 @@
-"""The schedule of faults of ``benchmarks/finish.py``, and its accounting of batches and time. No I/O."""
+"""The job and the faults of ``benchmarks/finish.py``, and its accounting of batches and time. No I/O."""
 
 from __future__ import annotations
 
@@ -6,38 +6,40 @@ import itertools
 import math
 import random
 import re
-import statistics
 from collections import Counter
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-KINDS = {"kill": "killed worker", "power": "host loses power", "hang": "hang"}
+KINDS = {"kill": "killed worker", "hang": "hang", "power": "power loss"}
+PAUSES = {"outage": "outage", "step": "slow step", "save": "slow save", "loader": "stalled loader"}
+PAUSE_S = 10.0
+OUTAGE_S = 3.0
 REPLICAS = 2
 """The hosts that train. Each contributes one batch to a full step."""
+STEP_S = 0.25
+"""The sleep in each step."""
+MATURE_STEP = 48
+"""By then ``lmres`` has left the short snapshot intervals of its start, and its warm workers are ready."""
+FIRST_FAULT_STEPS = 24
+"""The first fault comes within so many further steps, so it falls anywhere between two snapshots."""
+GAP_STEPS = (20, 24)
+"""The range of the steps between two faults, in which a restarted replica returns."""
+STEPS = 128
+LIMIT_S = 300.0
+"""A run is cut off this long after its launch."""
 BASELINE = "no-faults"
-OURS = ("lmres", "lmres-tuned", "lmres-quorum")
-LABELS = {
-    BASELINE: "no faults",
-    "lmres": "lmres",
-    "lmres-tuned": "lmres, rivals' interval",
-    "lmres-quorum": "lmres, quorum mode",
-    "torchrun": "torchrun + checkpoints",
-    "torchft": "torchft",
-    "nvrx": "NVRx",
-}
-_STEP_LINE = re.compile(r"step (\d+) batches (\d+) at ([\d.]+) pid \d+")
+_STEP_LINE = re.compile(r"step (\d+) batches (\d+) at ([\d.]+) weights (\S+) pid (\d+)")
 
 Run = dict[str, Any]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Fault:
-    """It comes when the batches of ``step`` full steps are trained. ``victim`` selects one of the eligible hosts."""
+    """It comes when the batches of ``step`` full steps are trained."""
 
     kind: str
     step: int
-    victim: int
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -47,42 +49,29 @@ class Step:
     number: int
     batches: int
     at_s: float
+    weights: str
+    worker: str
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Outcome:
-    """All runs of a product. An unfinished run has infinite times, so it counts against the medians.
+def schedule(round_number: int) -> list[Fault]:
+    """Return one fault of each kind. Rounds differ, so that no product is always hit right after a save.
 
-    Attributes:
-        runs: The runs, from the fastest to the slowest.
-        totals_s: The time to finish of each run, in the same order.
-        lost_s: The median time to finish, less that of the runs without faults.
-        lost_by_kind_s: For each kind, the time lost to each fault that was injected.
+    The power loss comes last, because the imports of a host that returns would compete with the next recovery.
     """
+    chance = random.Random(round_number)
+    faults = []
+    step = MATURE_STEP + chance.randrange(FIRST_FAULT_STEPS)
+    for kind in [*chance.sample(["kill", "hang"], 2), "power"]:
+        faults.append(Fault(kind=kind, step=step))
+        step += chance.randint(*GAP_STEPS)
+    return faults
 
-    runs: list[Run]
-    totals_s: list[float]
-    lost_s: float
-    lost_by_kind_s: dict[str, list[float]]
 
-
-def schedule(seed: int, round_number: int, kinds: Sequence[str], steps: int) -> list[Fault]:
-    """Return the faults of a round, in a random order.
-
-    Each has an equal part of the steps and comes in its first quarter, so that the recovery ends within that part.
-
-    Args:
-        seed: The seed of the measurement.
-        round_number: Rounds differ, so that no product is always hit right after a save, or right before one.
-        kinds: One key of ``KINDS`` for each fault.
-        steps: The length of the training.
-    """
-    chance = random.Random(f"{seed} {round_number}")
-    part = steps // len(kinds)
-    return [
-        Fault(kind=kind, step=index * part + chance.randint(1, part // 4), victim=chance.randrange(REPLICAS))
-        for index, kind in enumerate(chance.sample(kinds, len(kinds)))
-    ]
+def pause_order(round_number: int) -> list[str]:
+    """Return the pauses of a healthy run. Each comes first in turn, because ``lmres`` waits longer after one."""
+    names = list(PAUSES)
+    first = round_number % len(names)
+    return names[first:] + names[:first]
 
 
 def best_interval(save_s: float, steps_per_fault: float, step_s: float) -> int:
@@ -90,26 +79,34 @@ def best_interval(save_s: float, steps_per_fault: float, step_s: float) -> int:
     return max(1, round(math.sqrt(2 * save_s * steps_per_fault * step_s) / step_s))
 
 
-def parse_step(line: str) -> Step | None:
+def parse_step(line: str, launcher: str = "") -> Step | None:
+    """Return the step that a line reports. ``launcher`` tells workers apart whose hosts gave them the same pid."""
     match = _STEP_LINE.search(line)
-    return match and Step(number=int(match[1]), batches=int(match[2]), at_s=float(match[3]))
+    return match and Step(
+        number=int(match[1]),
+        batches=int(match[2]),
+        at_s=float(match[3]),
+        weights=match[4],
+        worker=f"{launcher} {match[5]}",
+    )
 
 
 class Progress:
     """Counts the batches that are in the model. A step counts once, however many workers report or repeat it.
 
     Attributes:
+        steps: All reports so far.
         reached_s: When the model first held 1, 2, 3 and more batches.
     """
 
     def __init__(self) -> None:
+        self.steps: list[Step] = []
         self.reached_s: list[float] = []
-        self._reports: Counter[int] = Counter()
         self._batches: dict[int, int] = {}
 
     def add(self, steps: Iterable[Step]) -> None:
         for step in sorted(steps, key=lambda each: each.at_s):
-            self._reports[step.number] += 1
+            self.steps.append(step)
             self._batches = {number: batches for number, batches in self._batches.items() if number < step.number}
             self._batches[step.number] = step.batches
             self.reached_s += [step.at_s] * (sum(self._batches.values()) - len(self.reached_s))
@@ -119,10 +116,21 @@ class Progress:
         batches = full_steps * REPLICAS
         return self.reached_s[batches - 1] if batches <= len(self.reached_s) else None
 
+    def has_evicted_since(self, number: int) -> bool:
+        """Return whether a worker was restarted, replaced or left out in this step or a later one."""
+        steps = [step for step in self.steps if step.number >= number]
+        return len({step.worker for step in steps}) > REPLICAS or any(step.batches < REPLICAS for step in steps)
+
+    @property
+    def weights(self) -> str | None:
+        """The digest of the weights after the last step, once a worker has reported it."""
+        return next((step.weights for step in reversed(self.steps) if step.weights != "-"), None)
+
     @property
     def repeated_batches(self) -> int:
         """The batches that were computed again after a return to an older state. Each report stands for one batch."""
-        return sum(max(0, self._reports[number] - batches) for number, batches in self._batches.items())
+        reports = Counter(step.number for step in self.steps)
+        return sum(max(0, reports[number] - batches) for number, batches in self._batches.items())
 
     @property
     def dropped_batches(self) -> int:
@@ -133,39 +141,10 @@ def total_s(run: Run) -> float:
     return math.inf if run["total_s"] is None else run["total_s"]
 
 
-def losses(run: Run, steps: int, step_s: float) -> list[tuple[str, float]]:
-    """Return each fault's kind and cost: the time until the next fault or the end, less that of undisturbed steps."""
-    marks = [*run["faults"], {"step": steps, "at_s": total_s(run)}]
-    return [
-        (fault["kind"], after["at_s"] - fault["at_s"] - (after["step"] - fault["step"]) * step_s)
+def losses(run: Run, step_s: float) -> dict[str, float]:
+    """Return the cost of each fault: the time until the next fault or the end, less that of undisturbed steps."""
+    marks: Sequence[Run] = [*run["faults"], {"step": STEPS, "at_s": total_s(run)}]
+    return {
+        fault["kind"]: after["at_s"] - fault["at_s"] - (after["step"] - fault["step"]) * step_s
         for fault, after in itertools.pairwise(marks)
-    ]
-
-
-def baseline_s(results: Mapping[str, Any]) -> float:
-    """Return the median time to finish without faults. Raises ValueError if there is none."""
-    totals = [total_s(run) for run in results["runs"] if run["product"] == BASELINE]
-    if not totals or math.isinf(statistics.median(totals)):
-        raise ValueError(f"found too few finished runs of {BASELINE}, which all times are compared with; measure it")
-    return statistics.median(totals)
-
-
-def outcomes(results: Mapping[str, Any]) -> dict[str, Outcome]:
-    """Return the outcome of each product that has runs, the fastest first."""
-    steps = results["setup"]["steps"]
-    undisturbed_s = baseline_s(results)
-    found = {}
-    for name in dict.fromkeys(run["product"] for run in results["runs"]):
-        runs = sorted((run for run in results["runs"] if run["product"] == name), key=total_s)
-        totals = [total_s(run) for run in runs]
-        costs = [cost for run in runs for cost in losses(run, steps, undisturbed_s / steps)]
-        by_kind = {kind: [lost for each, lost in costs if each == kind] for kind in KINDS}
-        lost_s = statistics.median(totals) - undisturbed_s
-        found[name] = Outcome(runs=runs, totals_s=totals, lost_s=lost_s, lost_by_kind_s=by_kind)
-    return dict(sorted(found.items(), key=lambda item: item[1].lost_s))
-
-
-def best_rival(found: Mapping[str, Outcome]) -> str | None:
-    """Return the rival that lost the least time, among those that finished most of their runs."""
-    rivals = [name for name in found if name not in (BASELINE, *OURS) and math.isfinite(found[name].lost_s)]
-    return min(rivals, key=lambda name: found[name].lost_s, default=None)
+    }

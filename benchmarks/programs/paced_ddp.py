@@ -13,7 +13,7 @@ from pathlib import Path
 
 import torch
 import torch.distributed as dist
-from paced import report, wait_for_device
+from paced import batches_after, log_metrics, report, save_if_requested, wait_for_device
 from perceptron import Data, build
 from torch import nn
 
@@ -31,25 +31,29 @@ def time_save(path: Path) -> float:
 
 
 def train(options: argparse.Namespace) -> None:
-    dist.init_process_group("gloo", timeout=options.timeout and timedelta(seconds=options.timeout))
+    dist.init_process_group("gloo")
+    rank = dist.get_rank()
     model, optimizer = build()
-    data = Data(dist.get_rank())
     done = 0
     if options.checkpoint and options.checkpoint.exists():
         done, weights, moments = torch.load(options.checkpoint)
         model.load_state_dict(weights)
         optimizer.load_state_dict(moments)
     replicated = nn.parallel.DistributedDataParallel(model)
-    for step in range(done + 1, 1 << 30):
-        loss = data.loss(replicated)
+    for step, rows, labels in batches_after(done):
+        loss = nn.functional.cross_entropy(replicated(rows[rank]), labels[rank])
         wait_for_device()
+        log_metrics()
         loss.backward()
         batches = importlib.import_module("lmres").session().live_replicas if options.quorum else dist.get_world_size()
         optimizer.step()
         optimizer.zero_grad()
-        report(step, batches)
-        if options.checkpoint and step % options.save_every == 0 and dist.get_rank() == 0:
+        report(step, batches, model)
+        save_if_requested(model)
+        if options.checkpoint and step % options.save_every == 0 and rank == 0:
             save(options.checkpoint, step, model, optimizer)
+        if options.timeout and step == done + 1:  # from the start, a short timeout would also limit the setup
+            dist.distributed_c10d._set_pg_timeout(timedelta(seconds=options.timeout))
 
 
 def main() -> None:
@@ -57,7 +61,7 @@ def main() -> None:
     parser.add_argument("--checkpoint", type=Path)
     parser.add_argument("--save-every", type=int)
     parser.add_argument("--time-save", action="store_true")
-    parser.add_argument("--timeout", type=float, help="of the process group, in seconds")
+    parser.add_argument("--timeout", type=float, help="of the collectives after the first step, in seconds")
     parser.add_argument("--quorum", action="store_true", help="ask lmres how many replicas took part in each step")
     options = parser.parse_args()
     if options.time_save:

@@ -1,6 +1,8 @@
-"""The training of ``paced_ddp.py`` with torchft's API: REPLICA REPLICAS TIMEOUT_S.
+"""The training of ``paced_ddp.py`` with torchft's API. The argument is the timeout of the collectives, in seconds.
 
-Replicas beyond ``REPLICAS`` are torchft's spares, which follow the training and contribute no batches.
+Replicas beyond ``REPLICAS`` are torchft's spares, which follow the training and contribute no batches. The program
+does what helps torchft most. It asks for the next quorum before it saves or loads a batch, so that those pauses need no
+long join timeout. And it repeats a failed step with the same batches, so that none is dropped.
 """
 
 import socket
@@ -8,15 +10,15 @@ import sys
 from datetime import timedelta
 from typing import Any
 
-from paced import report, wait_for_device
-from perceptron import Data, build
+from paced import REPLICAS, batches_after, log_metrics, report, save_if_requested, wait_for_device
+from perceptron import build
+from torch import nn
 from torchft import DistributedDataParallel, Manager, Optimizer, ProcessGroupGloo
 from torchft.manager import WorldSizeMode
 
 
-def train(replica: int, replicas: int, timeout: timedelta) -> None:
+def train(timeout: timedelta) -> None:
     model, inner = build()
-    data = Data(replica)
 
     def load(state: dict[str, Any]) -> None:
         model.load_state_dict(state["model"])
@@ -26,23 +28,30 @@ def train(replica: int, replicas: int, timeout: timedelta) -> None:
         pg=ProcessGroupGloo(timeout=timeout),
         load_state_dict=load,
         state_dict=lambda: {"model": model.state_dict(), "optimizer": inner.state_dict()},
-        min_replica_size=replicas,
+        min_replica_size=REPLICAS,
         world_size_mode=WorldSizeMode.FIXED_WITH_SPARES,
         replica_id=socket.gethostname(),
         timeout=timeout,
+        init_sync=False,
     )
     replicated = DistributedDataParallel(manager, model)
     optimizer = Optimizer(manager, inner)
+    batches = iter(batches_after(0))
+    step = 0
     while True:
         optimizer.zero_grad()
-        loss = data.loss(replicated)
-        wait_for_device(watchdog_s=timeout.total_seconds())
+        save_if_requested(model)
+        wait_for_device()
+        rank = manager.participating_rank() or 0
+        while step <= manager.current_step():  # a replica that heals skips ahead
+            step, rows, labels = next(batches)
+        loss = nn.functional.cross_entropy(replicated(rows[rank]), labels[rank])
+        log_metrics()
         loss.backward()
-        committed = manager.batches_committed()
         optimizer.step()
-        if manager.is_participating() and manager.batches_committed() > committed:
-            report(manager.current_step(), manager.num_participants())
+        if manager.is_participating() and manager.current_step() == step:
+            report(step, manager.num_participants(), model)
 
 
 if __name__ == "__main__":
-    train(int(sys.argv[1]), int(sys.argv[2]), timedelta(seconds=float(sys.argv[3])))
+    train(timedelta(seconds=float(sys.argv[1])))
