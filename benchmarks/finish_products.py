@@ -17,7 +17,7 @@ HOSTS = [f"host{number}" for number in range(REPLICAS + 1)]
 """The first has the store or the lighthouse. One is a spare."""
 PORT = 29400
 ENDPOINT = f"{HOSTS[0]}:{PORT}"
-FT_LAUNCHER = "nvidia_resiliency_ext.fault_tolerance.launcher"
+_FT_LAUNCHER = "nvidia_resiliency_ext.fault_tolerance.launcher"
 PACKAGES = {"torchrun": "torch", "nvrx": "nvidia-resiliency-ext", "torchft": "torchft-nightly"}
 DEFAULTS = {
     "torchrun": {"collective": 1800.0, "heartbeat": 15.0},
@@ -42,7 +42,8 @@ class Product:
         service: A further command for the first host.
         files: The text of further files on each host, by their name.
         holds_spare: Whether the spare host runs ``line`` from the start, or only from the moment when a host is lost.
-        ends_hung_worker: If it does not, the benchmark kills a hung worker once the training has continued.
+        ends_hung_worker: If it does not, the benchmark kills a hung worker once the training has continued,
+            or like a watchdog.
     """
 
     line: str
@@ -150,7 +151,7 @@ def _nvrx(python: str, program: str, timeouts: Timeouts) -> Product:
         )
     return Product(
         line=(
-            f"{python} -m {FT_LAUNCHER} --nnodes={REPLICAS}:{len(HOSTS)} --nproc-per-node=1 {_RESTARTS} "
+            f"{python} -m {_FT_LAUNCHER} --nnodes={REPLICAS}:{len(HOSTS)} --nproc-per-node=1 {_RESTARTS} "
             f"--rdzv-endpoint={ENDPOINT} --rdzv-id=finish --ft-max-no-progress-cycles=0 {program}"
         ),
     )

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import math
 import os
 import subprocess
 import sys
@@ -34,6 +35,8 @@ from tests.e2e.kit.separate_hosts import Site, separate_hosts
 
 PAUSE_LIMIT_S = 60.0
 """A healthy run has failed if it has not got past a pause in this time."""
+WATCHDOG_S = 60.0
+"""Without a watchdog, torchft at its defaults never gets past a hang: a quorum times out as its join timeout ends."""
 SETTLE_STEPS = 12
 """The steps after a pause, in which an eviction still counts as its result."""
 PROGRAM = HERE / "paced_ddp.py"
@@ -69,9 +72,10 @@ class Training:
         for name in HOSTS if product.holds_spare else HOSTS[:REPLICAS]:
             self._launch(name)
 
-    def train_to(self, full_steps: int) -> float | None:
-        """Wait for the batches of so many full steps. Returns the seconds since the launch, or None at the limit."""
-        while (reached_s := self.progress.time_of(full_steps)) is None and time.time() < self.launch_s + self.limit_s:
+    def train_to(self, full_steps: int, wait_s: float = math.inf) -> float | None:
+        """Wait for the batches of so many full steps. Returns the seconds since the launch, or None at a limit."""
+        deadline_s = min(self.launch_s + self.limit_s, time.time() + wait_s)
+        while (reached_s := self.progress.time_of(full_steps)) is None and time.time() < deadline_s:
             time.sleep(POLL_S)
             self._read_steps()
             for name in [name for name, job in self._launchers.items() if job.exit_code is not None]:
@@ -86,8 +90,8 @@ class Training:
             self._power_off(name)
         else:
             self._hosts[name].path("hang").touch()
-            # The training has continued only after a few steps, because one may have been under way.
-            if not self._product.ends_hung_worker and self.train_to(fault.step + 3):
+            if not self._product.ends_hung_worker:
+                self.train_to(fault.step + 3, WATCHDOG_S)  # one step may have been under way
                 self._launchers[name].kill_worker()
 
     def pause(self, kind: str) -> None:

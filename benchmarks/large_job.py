@@ -1,6 +1,6 @@
 """Measure the host time that protection adds to a job with thousands of collectives in a step.
 
-    python -m benchmarks.large_job [--programs pipeline flat] [--starts 1] [--nvrx]
+    python -m benchmarks.large_job [--programs pipeline flat] [--starts 1]
 
 A GPU job is slowed down once its training thread cannot launch kernels fast enough. The programs therefore have tiny
 tensors, and the figure is the processor time of the training thread for a step, as the mean over all ranks:
@@ -16,9 +16,7 @@ sooner, the policy sets ``detection.straggler.windows`` to 1. Each start is meas
 - ``ms``: the mean step of a block, including snapshots and replays; ``ratio``: relative to ``c10d`` in that block
 - ``first steps``: the same ratio for steps 5 to 25
 
-All figures are medians of the blocks or starts. ``--nvrx`` adds NVIDIA's ``ft_launcher`` with a heartbeat in each step,
-which must be installed for this interpreter. Use it only with a core for each worker of the three products, or the
-ratios are noise. NVIDIA's straggler detector needs a GPU.
+All figures are medians of the blocks or starts.
 """
 
 from __future__ import annotations
@@ -33,10 +31,11 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from benchmarks.measure import show
-from benchmarks.products import FT_LAUNCHER, HERE, START_S
+from benchmarks.products import HERE, START_S
 from benchmarks.trial import Trial
 from lmres.drill.cluster import C10D
 
+PRODUCTS = ("c10d", "lmres")
 POLICY = "schema_version: 1\ndetection.straggler.windows: 1\n"
 BLOCKS = 5
 FIRST_STEPS = (5, 25)
@@ -63,11 +62,8 @@ def launch(trial: Trial, product: str) -> None:
     if product == "lmres":
         trial.set_policy(POLICY)
         trial.start("a")
-    elif product == "c10d":
-        trial.start("a", args=C10D)
     else:
-        flags = ["--nnodes=1", f"--nproc-per-node={trial.nproc}", f"--rdzv-endpoint={trial.endpoint}"]
-        trial.run("a", [trial.python, "-m", FT_LAUNCHER, *flags, str(HERE / "heartbeats.py"), *trial.program])
+        trial.start("a", args=C10D)
 
 
 def step_ms(trial: Trial, start_s: float, end_s: float) -> float:
@@ -83,13 +79,13 @@ def step_ms(trial: Trial, start_s: float, end_s: float) -> float:
     )
 
 
-def measure(program: Program, products: list[str], folder: Path) -> list[dict[str, float]]:
-    """Train with all products at once. Return the time of a step by product, in the first steps and in each block."""
+def measure(program: Program, folder: Path) -> list[dict[str, float]]:
+    """Train with both products at once. Return the time of a step by product, in the first steps and in each block."""
     command = [str(HERE / "large_job.py"), *program.arguments]
     bounds = [program.warm_up + block * program.block for block in range(BLOCKS + 1)]
     with contextlib.ExitStack() as stack:
         trials = {}
-        for product in products:
+        for product in PRODUCTS:
             trial = Trial(folder / product, nnodes="1:1", nproc=program.ranks, program=command)
             trials[product] = stack.enter_context(trial)
         for product, trial in trials.items():  # lmres is last, so that its steps do not become slower
@@ -108,18 +104,16 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--programs", nargs="+", choices=list(PROGRAMS), default=list(PROGRAMS))
     parser.add_argument("--starts", type=int, default=1, help="how often the runs are started")
-    parser.add_argument("--nvrx", action="store_true", help="also measure NVIDIA's launcher and heartbeats")
     parser.add_argument("--folder", type=Path, help="keep the logs here (default: a folder that is removed)")
     options = parser.parse_args()
-    products = ["c10d", *(["nvrx"] if options.nvrx else []), "lmres"]
 
     rows = [["program", "product", "ms", "ratio", "range", "first steps"]]
     with tempfile.TemporaryDirectory(prefix="lmres-large-job-") as temporary:
         for name in options.programs:
             top = options.folder or Path(temporary)
-            starts = [measure(PROGRAMS[name], products, top / f"{name}-{start}") for start in range(options.starts)]
+            starts = [measure(PROGRAMS[name], top / f"{name}-{start}") for start in range(options.starts)]
             blocks = [block for _, *measured in starts for block in measured]
-            for product in products:
+            for product in PRODUCTS:
                 ratios = [block[product] / block["c10d"] for block in blocks]
                 rows.append(
                     [

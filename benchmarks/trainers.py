@@ -1,6 +1,6 @@
 """Compare ``lmres`` with ``c10d`` on public trainers: seconds from a killed worker until training goes on.
 
-    python -m benchmarks.trainers [--kills 5] [--folder DIR] [NAME ...]
+    python -m benchmarks.trainers [--kills 5] [--cold] [--folder DIR] [NAME ...]
 
 Both products run the same command (``programs/trainers.py``), which writes the trainer's own checkpoints and continues
 from them. Each product is started once. They take turns: one has a worker killed in the middle between two checkpoints,
@@ -9,6 +9,9 @@ while the other one is stopped. The figures are medians:
 - ``step``: seconds until the first step of the new workers
 - ``past``: seconds until the first step that the run had not made before
 - ``level``: what ``lmres`` has reported
+
+``--cold`` instead compares a resume without warm workers with a first start, in seconds from a worker's first line to
+its first step. Each kill then has its own run with one worker, and comes as soon as that run is protected.
 
 torchtune's recipe and litgpt have one worker, because they shard only on GPUs. The others have two agents with one
 worker each. ``torch.compile`` is off. The trainers run in ``.venv/frameworks`` and ``.venv/trainers``, which
@@ -44,6 +47,7 @@ TRAINERS = {
 """The environment of each, and its agents."""
 SAVE_EVERY = 100
 """Less than the trainers' defaults, which is in favour of ``c10d``."""
+COLD_KILL_STEP = 20
 FOR_THE_CPU = (
     "examples/guides/torchtitan_on_cpu.py",
     "tests/corpus/programs/cpu_builds.py",
@@ -119,10 +123,32 @@ def row(name: str, top: Path, kills: int) -> list[str]:
     return [*cells, ", ".join(sorted(levels)) or "exact"]
 
 
+def start_and_resume(name: str, folder: Path) -> tuple[float, float]:
+    """Return the seconds of a first start and of the resume that follows it."""
+    with make_trial(name, folder, kills=1) as trial:
+        trial.set_policy("schema_version: 1\nworkers: {warm: false}\n")
+        node = trial.start("a", args={"--nnodes": "1:1"})
+        trial.wait_training(1, BOUND_S)
+        trial.wait_step(COLD_KILL_STEP, BOUND_S)
+        node.wait_event("checkpoint_captured")
+        first_s = trial.lines("step")[0].at_s - trial.lines("life")[0].at_s
+        resumed = trial.resumed(trial.kill_worker(node), BOUND_S)
+        if resumed is None or resumed.life_s is None or node.wait_event("recovery_completed")["level"] != "exact":
+            raise ClusterError(f"{name} has not resumed exactly\n{ends_of_logs(trial.folder)}")
+        return first_s, resumed.step_s - resumed.life_s
+
+
+def cold_row(name: str, top: Path, kills: int) -> list[str]:
+    pairs = [start_and_resume(name, top / f"{name}-{number}") for number in range(kills)]
+    first_s, resume_s = map(statistics.median, zip(*pairs, strict=True))
+    return [name, f"{first_s:.2f}", f"{resume_s:.2f}", f"{resume_s / first_s:.2f}"]
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("names", nargs="*", default=list(TRAINERS), metavar="NAME", help=", ".join(TRAINERS))
     parser.add_argument("--kills", type=int, default=5, help="under each product")
+    parser.add_argument("--cold", action="store_true")
     parser.add_argument("--folder", type=Path, help="keep the logs in this new folder")
     options = parser.parse_args()
     if unknown := sorted(set(options.names) - set(TRAINERS)):
@@ -130,9 +156,11 @@ def main() -> None:
     if options.kills < 1:
         parser.error(f"found --kills {options.kills}, expected at least 1")
     rows = [["", "step c10d", "step lmres", "ratio", "past c10d", "past lmres", "ratio", "level"]]
+    if options.cold:
+        rows = [["", "first start", "cold resume", "ratio"]]
     with tempfile.TemporaryDirectory(prefix="lmres-trainers-") as temporary:
         top = (options.folder or Path(temporary)).absolute()
-        rows += [row(name, top, options.kills) for name in options.names]
+        rows += [(cold_row if options.cold else row)(name, top, options.kills) for name in options.names]
     show(rows)
 
 

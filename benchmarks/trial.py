@@ -83,21 +83,15 @@ class Trial(Cluster):
                 found += [line for line in printed.lines() if line is not None and line.kind == kind]
         return found
 
-    def signal_worker(self, node: Node, number: signal.Signals) -> float:
-        """Send a signal to the newest worker. Returns the time in Unix seconds. Raises ClusterError."""
+    def kill_worker(self, node: Node) -> float:
+        """Kill the newest worker. Returns the time in Unix seconds. Raises ClusterError."""
         pid = next((line.pid for line in reversed(self.lines("life", node)) if psutil.pid_exists(line.pid)), None)
         if pid is None:
             raise ClusterError(f"{node.name} has no worker\n{ends_of_logs(node.folder)}")
         when = time.time()
         with contextlib.suppress(ProcessLookupError):
-            os.kill(pid, number)
+            os.kill(pid, signal.SIGKILL)
         return when
-
-    def kill_worker(self, node: Node) -> float:
-        return self.signal_worker(node, signal.SIGKILL)
-
-    def stop_worker(self, node: Node) -> float:
-        return self.signal_worker(node, signal.SIGSTOP)
 
     def wait_training(self, workers: int, timeout_s: float) -> None:
         """Wait until so many workers have made a step. Raises ClusterError if an agent ends before that."""

@@ -17,8 +17,6 @@ from torch.nn.parallel import DistributedDataParallel  # noqa: E402
 
 
 def main() -> None:
-    for name in filter(None, os.environ.get("TRIAL_IMPORTS", "").split(",")):
-        importlib.import_module(name)
     dist.init_process_group("gloo")
     print("group", os.environ["RANK"], os.getpid(), time.time(), flush=True)
     model, optimizer = build()

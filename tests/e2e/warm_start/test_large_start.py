@@ -2,16 +2,19 @@
 
 import json
 import os
+import shlex
+import shutil
 import subprocess
 import sys
 from pathlib import Path
 
 import pytest
 
-from benchmarks.large_start import PROGRAM, builds, own_host, share_read
+from lmres.drill.cluster import Node
 from lmres.rendezvous.phases import START_PART_ADVICE
 from tests.e2e.kit.cluster import cluster, wait_until
 
+PROGRAM = Path(__file__).parents[1] / "programs" / "large_start.py"
 COMPILE_S = 400
 SLOW_DATA = """
 import time, torch
@@ -30,6 +33,31 @@ for step, x in enumerate(loader, 1):
     print("step", step, flush=True)
     time.sleep(0.1)
 """
+
+
+def own_host(folder: Path, name: str) -> dict[str, str]:
+    """Return the variables that give a node caches of its own, and a compiler that notes its calls."""
+    compiler, temporary = folder / "g++", folder / f"{name}.tmp"
+    temporary.mkdir(parents=True)
+    if not compiler.exists():
+        compiler.write_text(
+            f'#!/bin/sh\necho "$@" >> "$CXX_CALLS"\nexec {shlex.quote(shutil.which("g++") or "g++")} "$@"\n'
+        )
+        compiler.chmod(0o755)
+    cache = {"TMPDIR": str(temporary), "TORCHINDUCTOR_CACHE_DIR": str(temporary / "torchinductor")}
+    return {**cache, "CXX": str(compiler), "CXX_CALLS": str(folder / f"{name}.calls")}
+
+
+def builds(folder: Path, name: str) -> int:
+    """Return how many files the compiler has built on this node: kernels, headers, and torch's probes."""
+    calls = folder / f"{name}.calls"
+    return sum(" -o " in line for line in calls.read_text().splitlines()) if calls.exists() else 0
+
+
+def share_read(nodes: list[Node], checkpoint: Path) -> float:
+    """Return which share of the checkpoint's bytes these nodes have read."""
+    read = sum(int(line.split()[1]) for node in nodes for line in node.log_lines() if line.startswith("read "))
+    return read / sum(each.stat().st_size for each in checkpoint.iterdir())
 
 
 def incidents(*arguments: str) -> str:

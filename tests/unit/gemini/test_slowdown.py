@@ -5,8 +5,8 @@ from random import Random
 
 import pytest
 
-from benchmarks.intervals import Job, Training, ratios, reference_job
 from lmres.gemini.protocol.interval import REFRESH_S, IntervalConfig
+from tests.unit.gemini.simulated_job import Job, Training, reference_job, relative_loss
 
 SLOW_COPIES = Job(step_s=1, noise=0.002, capture_s=0.005, transfer_s=8)
 DEFAULTS = IntervalConfig(replay_steps=10)
@@ -83,5 +83,5 @@ def test_copies_return_to_the_fast_network_if_the_slow_one_slows_training_too(sl
 
 @pytest.mark.parametrize(("state_gb", "link_gbps", "slowdown"), [(1, 100, 0.0), (112, 10, 0.0), (112, 100, 0.05)])
 def test_the_tuner_loses_little_more_than_the_best_fixed_interval(state_gb, link_gbps, slowdown):
-    limited, _ = ratios(reference_job(state_gb, link_gbps, slowdown), mtbf_s=3600, faults=20)
+    limited = relative_loss(reference_job(state_gb, link_gbps, slowdown), mtbf_s=3600, faults=20)
     assert limited <= 1.25

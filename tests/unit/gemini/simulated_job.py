@@ -1,23 +1,12 @@
-"""Simulate the interval tuner for large jobs, and compare the time that it loses with the best fixed interval.
+"""Simulated steps, transfers and faults for the real interval tuner.
 
-    python -m benchmarks.intervals [--hours 400] [--noise 0.02] [--slowdowns 0 0.05 0.2]
-
-This is a simulation: the tuner is the real code, and steps, transfers and faults are drawn. A step takes 8.6 s, and
-varies by ``--noise``. Every 250th step also evaluates for a minute. A capture blocks for 30 ms, the vault needs a
-processor-second for each 3 GB, and a transfer uses 80 % of the link. Steps are slower by one of ``--slowdowns`` during
-a transfer. Faults come at random, and each starts a new tuner with the last one's estimate. A run lasts
-``--hours``, or until its 60th fault.
-
-The *loss* is the time of snapshots and of repeated steps; the restarts themselves are the same for any interval. Each
-cell has the highest ratio of the tuner's loss to that of the best fixed interval, over ``--slowdowns``. That interval
-knows the true cost and fault rate, and meets the default policy as the tuner must: the budget, and a snapshot every ten
-minutes if that is affordable. The figure in brackets compares with the best interval without these limits.
+The *loss* is the time of snapshots and of repeated steps; the restarts themselves are the same for any interval. The
+best fixed interval knows the true cost and fault rate, and meets the default policy as the tuner must: the budget, and
+a snapshot every ten minutes if that is affordable.
 """
 
 from __future__ import annotations
 
-import argparse
-import itertools
 import math
 import random
 from dataclasses import dataclass
@@ -25,10 +14,6 @@ from dataclasses import dataclass
 from lmres.gemini.protocol.interval import MAX_INTERVAL_S, CostSample, IntervalConfig, IntervalTuner
 from lmres.gemini.protocol.replay_pace import RESERVED_SHARE
 
-STATES_GB = (1, 14, 112)
-LINKS_GBPS = (10, 100)
-FAULT_HOURS = (1, 8, 63)
-MAX_FAULTS = 60
 EVALUATION_STEPS = 250
 EVALUATION_S = 60.0
 
@@ -135,14 +120,11 @@ def loss(job: Job, mtbf_s: float, faults: int, *, interval_steps: int = 0, seed:
     return lost_s / run_s
 
 
-def best_interval(job: Job, mtbf_s: float, *, is_limited: bool) -> int:
-    """Return the best fixed interval in steps, with or without the limits of the default policy."""
-    shortest = math.ceil(job.transfer_s / job.step_s)
-    longest = 10_000
-    if is_limited:
-        share = (1 - RESERVED_SHARE) * IntervalConfig().overhead_budget
-        shortest = max(shortest, math.ceil(job.cost_s / (share * job.step_s)))
-        longest = max(shortest, math.floor(MAX_INTERVAL_S / job.step_s))
+def best_interval(job: Job, mtbf_s: float) -> int:
+    """Return the best fixed interval in steps, within the limits of the default policy."""
+    share = (1 - RESERVED_SHARE) * IntervalConfig().overhead_budget
+    shortest = max(math.ceil(job.transfer_s / job.step_s), math.ceil(job.cost_s / (share * job.step_s)))
+    longest = max(shortest, math.floor(MAX_INTERVAL_S / job.step_s))
 
     def expected_loss(steps: int) -> float:
         return job.cost_s / (steps * job.step_s) + _lost_share(steps * job.step_s, job.transfer_s, mtbf_s)
@@ -150,11 +132,9 @@ def best_interval(job: Job, mtbf_s: float, *, is_limited: bool) -> int:
     return min(range(shortest, longest + 1), key=expected_loss)
 
 
-def ratios(job: Job, mtbf_s: float, faults: int) -> tuple[float, float]:
-    """Return the tuner's loss relative to the best fixed interval, with and without the limits of the policy."""
-    limited, unlimited = (best_interval(job, mtbf_s, is_limited=is_limited) for is_limited in (True, False))
-    losses = {steps: loss(job, mtbf_s, faults, interval_steps=steps) for steps in {0, limited, unlimited}}
-    return losses[0] / losses[limited], losses[0] / losses[unlimited]
+def relative_loss(job: Job, mtbf_s: float, faults: int) -> float:
+    """Return the tuner's loss relative to that of the best fixed interval."""
+    return loss(job, mtbf_s, faults) / loss(job, mtbf_s, faults, interval_steps=best_interval(job, mtbf_s))
 
 
 def _lost_share(interval_s: float, transfer_s: float, mtbf_s: float) -> float:
@@ -166,24 +146,3 @@ def _lost_share(interval_s: float, transfer_s: float, mtbf_s: float) -> float:
 def reference_job(state_gb: float, link_gbps: float, slowdown: float, noise: float = 0.02) -> Job:
     transfer_s = state_gb * 8 / (0.8 * link_gbps)
     return Job(transfer_s=transfer_s, slowdown=slowdown, noise=noise, vault_s=state_gb / 3 / 8)
-
-
-def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--hours", type=int, default=400)
-    parser.add_argument("--noise", type=float, default=0.02)
-    parser.add_argument("--slowdowns", type=float, nargs="+", default=[0.0, 0.05, 0.2])
-    args = parser.parse_args()
-    print("| state | link | " + " | ".join(f"a fault every {hours} h" for hours in FAULT_HOURS) + " |")
-    for state_gb, link_gbps in itertools.product(STATES_GB, LINKS_GBPS):
-        jobs = [reference_job(state_gb, link_gbps, slowdown, args.noise) for slowdown in args.slowdowns]
-        cells = []
-        for hours in FAULT_HOURS:
-            faults = min(MAX_FAULTS, math.ceil(args.hours / hours))
-            limited, unlimited = map(max, zip(*(ratios(job, 3600 * hours, faults) for job in jobs), strict=True))
-            cells.append(f"{limited:.2f} ({unlimited:.2f})")
-        print(f"| {state_gb} GB | {link_gbps} Gb/s | {' | '.join(cells)} |", flush=True)
-
-
-if __name__ == "__main__":
-    main()
