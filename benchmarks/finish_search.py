@@ -10,7 +10,7 @@ timeout after the other, while the later ones have their defaults. torchft can o
 its next quorum, so both orders are tried. One clean run suffices, and an eviction that the length of its pause does not
 explain is given a second try, so chance works in the rival's favor.
 
-**Aggressive** settings have the same few seconds for all timeouts, and 0.1 s for torchft's join timeout.
+**Aggressive** settings have the same short value for all timeouts, and 0.1 s for torchft's join timeout.
 
 Where there are several candidates, the one that gets through the faults of the first round soonest is chosen.
 """
@@ -39,7 +39,8 @@ SECONDS = (1.0, 2.0, 3.0, 4.0, 5.0, 7.0, 9.0, 10.5, 11.0, 12.0, 15.0)
 """The values that are tried for a safe timeout. The join timeout may also be ``SHORTEST_JOIN_S``."""
 SHORTEST_JOIN_S = 0.1
 """The lighthouse looks for a quorum at this interval."""
-AGGRESSIVE_SECONDS = (2.0, 1.0, 0.5)
+AGGRESSIVE_SECONDS = {"torchrun": [1.0], "nvrx": [1.0], "torchft": [2.0, 1.0, 0.5]}
+"""The candidates. The first two rivals lose most of their time in restarts, and ``c10d`` accepts only whole seconds."""
 ORDERS = {
     "torchrun": [{"collective": 10.5, "heartbeat": 1.0}],
     "nvrx": [{"collective": 10.5, "hang": 11.0}],
@@ -146,11 +147,8 @@ class Search:
 
 
 def _aggressive(name: str) -> Iterator[Timeouts]:
-    for seconds in AGGRESSIVE_SECONDS:
-        timeouts = {key: SHORTEST_JOIN_S if key == "join" else seconds for key in DEFAULTS[name]}
-        if name == "torchrun":  # it accepts only whole seconds
-            timeouts["heartbeat"] = max(1.0, seconds)
-        yield timeouts
+    for seconds in AGGRESSIVE_SECONDS[name]:
+        yield {key: SHORTEST_JOIN_S if key == "join" else seconds for key in DEFAULTS[name]}
 
 
 def main() -> None:
