@@ -8,7 +8,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from benchmarks.finish_score import BASELINE, KINDS, LIMIT_S, PAUSES, STEPS, Run, losses, total_s
+from benchmarks.finish_score import BASELINE, KINDS, LIMIT_S, PAUSES, STALLED, STEPS, Run, losses, total_s
 
 OURS = {"lmres": "lmres", "lmres-quorum": "lmres, quorum mode"}
 RIVALS = {"torchrun": "torchrun", "nvrx": "NVRx", "torchft": "torchft"}
@@ -145,7 +145,9 @@ def _setting_rows(results: Results) -> Iterator[list[str]]:
 
 
 def _evictions(pauses: Sequence[str]) -> str:
-    return f"{len(pauses)} ({', '.join(PAUSES[kind] for kind in pauses)})" if pauses else "0"
+    names = [PAUSES[kind] for kind in pauses if kind != STALLED]
+    words = f"{len(names)} ({', '.join(names)})" if names else "0"
+    return f"{words}, and the training stopped" if STALLED in pauses else words
 
 
 def _median_s(values: Iterable[float | None]) -> str:

@@ -20,6 +20,7 @@ from benchmarks.finish_score import (
     OUTAGE_S,
     PAUSE_S,
     REPLICAS,
+    STALLED,
     STEP_S,
     STEPS,
     Fault,
@@ -33,7 +34,7 @@ from lmres.drill.cluster import POLL_S, GrowingFile
 from tests.e2e.kit.host_jobs import Job
 from tests.e2e.kit.separate_hosts import Site, separate_hosts
 
-PAUSE_LIMIT_S = 60.0
+PAUSE_LIMIT_S = 90.0
 """A healthy run has failed if it has not got past a pause in this time."""
 WATCHDOG_S = 60.0
 """Without a watchdog, torchft at its defaults never gets past a hang: a quorum times out as its join timeout ends."""
@@ -167,7 +168,9 @@ def run_with_faults(product: Product, faults: Sequence[Fault], logs: Path | None
 def run_healthy(
     product: Product, pauses: Sequence[str], logs: Path | None, *, first_step: int, ends_early: bool = False
 ) -> list[str]:
-    """Train through pauses that end by themselves, and return those that evicted a worker or ended the training.
+    """Train through pauses that end by themselves, and return those that evicted a worker.
+
+    If the training does not start or continue, the list ends with ``STALLED``.
 
     Args:
         product: What to run.
@@ -180,20 +183,20 @@ def run_healthy(
     with _training(product, logs, TRIAL_LOADER_WORKERS="1") as training:
         training.limit_s += first_step * STEP_S
         step = first_step
-        reached_s = training.train_to(step)
         for kind in pauses:
-            if reached_s is not None:
-                since = training.progress.steps[-1].number
-                training.pause(kind)
-                training.limit_s = reached_s + PAUSE_LIMIT_S
-                step += SETTLE_STEPS
-                reached_s = training.train_to(step)
-            if reached_s is None or training.progress.has_evicted_since(since):
+            if (reached_s := training.train_to(step)) is None:
+                return [*evictions, STALLED]
+            since = training.progress.steps[-1].number
+            training.pause(kind)
+            training.limit_s = reached_s + PAUSE_LIMIT_S
+            step += SETTLE_STEPS
+            if training.train_to(step) is None:
+                return [*evictions, kind, STALLED]
+            if training.progress.has_evicted_since(since):
                 evictions.append(kind)
-                if ends_early or reached_s is None:
+                if ends_early:
                     break
                 step += 2 * SETTLE_STEPS  # the evicted worker returns meanwhile
-                reached_s = training.train_to(step)
     return evictions
 
 

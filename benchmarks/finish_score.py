@@ -13,6 +13,7 @@ from typing import Any
 
 KINDS = {"kill": "killed worker", "hang": "hang", "power": "power loss"}
 PAUSES = {"outage": "outage", "step": "slow step", "save": "slow save", "loader": "stalled loader"}
+STALLED = "stalled"
 PAUSE_S = 10.0
 OUTAGE_S = 3.0
 REPLICAS = 2

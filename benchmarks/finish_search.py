@@ -10,7 +10,7 @@ timeout after the other, while the later ones have their defaults. torchft can o
 its next quorum, so both orders are tried. One clean run suffices, and an eviction that the length of its pause does not
 explain is given a second try, so chance works in the rival's favor.
 
-**Aggressive** settings have the same short value for all timeouts, and 0.1 s for torchft's join timeout.
+**Aggressive** settings have the same short value for all timeouts, except for those in ``SHORTEST``.
 
 Where there are several candidates, the one that gets through the faults of the first round soonest is chosen.
 """
@@ -25,10 +25,12 @@ import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 from benchmarks.finish_products import DEFAULTS, Timeouts, add_arguments, rival, versions
+from benchmarks.finish_report import SETTINGS
 from benchmarks.finish_run import SETTLE_STEPS, run_healthy, run_with_faults, time_save
 from benchmarks.finish_score import KINDS, OUTAGE_S, PAUSE_S, PAUSES, STEP_S, STEPS, best_interval, schedule, total_s
 from lmres.drill.cluster import exit_on_signals
@@ -36,17 +38,19 @@ from lmres.system.atomic_files import write_atomically
 
 SETTINGS_FILE = Path(__file__).with_name("finish_settings.json")
 SECONDS = (1.0, 2.0, 3.0, 4.0, 5.0, 7.0, 9.0, 10.5, 11.0, 12.0, 15.0)
-"""The values that are tried for a safe timeout. The join timeout may also be ``SHORTEST_JOIN_S``."""
-SHORTEST_JOIN_S = 0.1
-"""The lighthouse looks for a quorum at this interval."""
-AGGRESSIVE_SECONDS = {"torchrun": [1.0], "nvrx": [1.0], "torchft": [2.0, 1.0, 0.5]}
-"""The candidates. The first two rivals lose most of their time in restarts, and ``c10d`` accepts only whole seconds."""
+"""The values that are tried for a safe timeout."""
+SHORTEST = {("torchft", "join"): 0.5, ("torchrun", "heartbeat"): 2.0}
+"""The timeouts with another shortest value. With a join timeout below the duration of a step, torchft's replicas keep
+leaving each other out once one has been late. ``c10d`` sends at most one heartbeat a second, and its group fails to
+form if that is also the timeout."""
+AGGRESSIVE_SECONDS = {"torchrun": [1.0], "nvrx": [1.0], "torchft": [1.0, 0.5]}
+"""The candidates. The first two rivals lose most of their time in restarts."""
 ORDERS = {
-    "torchrun": [{"collective": 10.5, "heartbeat": 1.0}],
+    "torchrun": [{"collective": 10.5, "heartbeat": 2.0}],
     "nvrx": [{"collective": 10.5, "hang": 11.0}],
     "torchft": [
         {"collective": 1.0, "join": 10.5, "heartbeat": 4.0},
-        {"join": SHORTEST_JOIN_S, "collective": 10.5, "heartbeat": 1.0},
+        {"join": 0.5, "collective": 10.5, "heartbeat": 1.0},
     ],
 }
 """The orders in which a rival's timeouts are shortened, each with the value that is tried first."""
@@ -70,12 +74,13 @@ def shortest(values: Sequence[float], guess: float, is_safe: Callable[[float], b
 
 
 class Search:
-    """Makes the runs that the file lacks. Each rival may have its own thread."""
+    """Makes the runs that the file lacks. Thread-safe."""
 
     def __init__(self, options: argparse.Namespace) -> None:
         self.deadline_s = time.monotonic() + 60 * options.minutes
         self._options = options
         self._writing = threading.Lock()
+        self._jobs = threading.Semaphore(options.jobs)
         if SETTINGS_FILE.exists():
             self._found = json.loads(SETTINGS_FILE.read_text())
         else:
@@ -90,25 +95,28 @@ class Search:
         if setting == "defaults":
             result = {"timeouts": DEFAULTS[name], "run": self._run(name, DEFAULTS[name], "faults")}
         else:
-            candidates = list(self._safe(name) if setting == "safe" else _aggressive(name))
-            best = candidates[0]
-            if len(candidates) > 1:
-                best = min(candidates, key=lambda timeouts: self._recovering_s(name, timeouts))
+            with ThreadPoolExecutor() as threads:
+                found = threads.map(partial(self._safe, name), ORDERS[name]) if setting == "safe" else _aggressive(name)
+                candidates = list(found)
+                best = candidates[0]
+                if len(candidates) > 1:
+                    times_s = list(threads.map(partial(self._recovering_s, name), candidates))
+                    best = candidates[times_s.index(min(times_s))]
             result = {"timeouts": best, "evictions": self._healthy(name, best, ends_early=setting == "safe")}
         self._record(self._found["rivals"][name], setting, result)
 
-    def _safe(self, name: str) -> Iterator[Timeouts]:
-        for guesses in ORDERS[name]:
-            timeouts = DEFAULTS[name]
-            for key, guess in guesses.items():
-                timeouts = self._shorten(name, timeouts, key, guess)
-            yield timeouts
+    def _safe(self, name: str, guesses: dict[str, float]) -> Timeouts:
+        timeouts = DEFAULTS[name]
+        for key, guess in guesses.items():
+            timeouts = self._shorten(name, timeouts, key, guess)
+        return timeouts
 
     def _shorten(self, name: str, timeouts: Timeouts, key: str, guess: float) -> Timeouts:
         def is_safe(value: float) -> bool:
             return not self._healthy(name, {**timeouts, key: value}, ends_early=True, changed_s=value)
 
-        value = shortest((SHORTEST_JOIN_S, *SECONDS) if key == "join" else SECONDS, guess, is_safe)
+        least = SHORTEST.get((name, key), SECONDS[0])
+        value = shortest([least, *(each for each in SECONDS if each > least)], guess, is_safe)
         return {**timeouts, key: value or timeouts[key]}
 
     def _healthy(self, name: str, timeouts: Timeouts, *, ends_early: bool, changed_s: float = math.inf) -> list[str]:
@@ -128,14 +136,16 @@ class Search:
         key = " ".join([name, *(f"{each}={value}" for each, value in timeouts.items()), kind])
         if key in self._found["runs"]:
             return self._found["runs"][key]
-        if time.monotonic() > self.deadline_s:
-            raise OutOfTimeError
         product = rival(name, timeouts, self._options.pythons, self._found["save_every"])
         logs = self._options.folder and self._options.folder / key.replace(" ", "_")
-        if kind == "faults":
-            result: Any = run_with_faults(product, schedule(0), logs)
-        else:
-            result = run_healthy(product, list(PAUSES), logs, first_step=SETTLE_STEPS, ends_early=kind != "all pauses")
+        with self._jobs:
+            if time.monotonic() > self.deadline_s:
+                raise OutOfTimeError
+            if kind == "faults":
+                result: Any = run_with_faults(product, schedule(0), logs)
+            else:
+                ends_early = kind != "all pauses"
+                result = run_healthy(product, list(PAUSES), logs, first_step=SETTLE_STEPS, ends_early=ends_early)
         print(f"{key}: {result}", file=sys.stderr, flush=True)
         self._record(self._found["runs"], key, result)
         return result
@@ -148,7 +158,7 @@ class Search:
 
 def _aggressive(name: str) -> Iterator[Timeouts]:
     for seconds in AGGRESSIVE_SECONDS[name]:
-        yield {key: SHORTEST_JOIN_S if key == "join" else seconds for key in DEFAULTS[name]}
+        yield {key: SHORTEST.get((name, key), seconds) for key in DEFAULTS[name]}
 
 
 def main() -> None:
@@ -161,9 +171,8 @@ def main() -> None:
         search = Search(options)
     except ValueError as error:
         sys.exit(str(error))
-    with ThreadPoolExecutor(options.jobs) as threads:
-        settings = ("defaults", "safe", "aggressive")
-        tasks = [threads.submit(search.find, name, setting) for setting in settings for name in options.only]
+    with ThreadPoolExecutor(len(SETTINGS) * len(options.only)) as threads:
+        tasks = [threads.submit(search.find, name, setting) for setting in SETTINGS for name in options.only]
         try:
             for task in tasks:
                 task.result()

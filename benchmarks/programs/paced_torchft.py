@@ -1,4 +1,4 @@
-"""The training of ``paced_ddp.py`` with torchft's API. The argument is the timeout of the collectives, in seconds.
+"""The training of ``paced_ddp.py`` with torchft's API. The argument is the timeout of collectives and connections.
 
 Replicas beyond ``REPLICAS`` are torchft's spares, which follow the training and contribute no batches. The program
 does what helps torchft most. It asks for the next quorum before it saves or loads a batch, so that those pauses need no
@@ -32,6 +32,7 @@ def train(timeout: timedelta) -> None:
         world_size_mode=WorldSizeMode.FIXED_WITH_SPARES,
         replica_id=socket.gethostname(),
         timeout=timeout,
+        connect_timeout=timeout,
         init_sync=False,
     )
     replicated = DistributedDataParallel(manager, model)
