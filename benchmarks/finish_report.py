@@ -105,7 +105,7 @@ def _time_rows(found: Mapping[str, Outcome]) -> Iterator[list[str]]:
             "" if name == BASELINE else f"{over}{outcome.lost_s:.1f} s",
             _median_s(run["start_s"] for run in outcome.runs),
             *(_median_s(cost.get(kind) for cost in costs) for kind in KINDS),
-            _weights(outcome.finished, clean_weights),
+            "" if name.endswith("-defaults") else _weights(outcome.finished, clean_weights),  # its CPU may differ
         ]
 
 

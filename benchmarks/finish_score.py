@@ -24,9 +24,9 @@ MATURE_STEP = 48
 """By then ``lmres`` has left the short snapshot intervals of its start, and its warm workers are ready."""
 FIRST_FAULT_STEPS = 24
 """The first fault comes within so many further steps, so it falls anywhere between two snapshots."""
-GAP_STEPS = (20, 24)
+GAP_STEPS = (24, 28)
 """The range of the steps between two faults, in which a restarted replica returns."""
-STEPS = 128
+STEPS = 136
 LIMIT_S = 300.0
 """A run is cut off this long after its launch."""
 BASELINE = "no-faults"

@@ -37,7 +37,7 @@ from lmres.drill.cluster import exit_on_signals
 from lmres.system.atomic_files import write_atomically
 
 SETTINGS_FILE = Path(__file__).with_name("finish_settings.json")
-SECONDS = (1.0, 2.0, 3.0, 4.0, 5.0, 7.0, 9.0, 10.5, 11.0, 12.0, 15.0)
+SECONDS = (1.0, 2.0, 3.0, 4.0, 5.0, 7.0, 9.5, 10.5, 11.0, 12.0, 15.0)
 """The values that are tried for a safe timeout."""
 SHORTEST = {("torchft", "join"): 0.5, ("torchrun", "heartbeat"): 2.0}
 """The timeouts with another shortest value. With a join timeout below the duration of a step, torchft's replicas keep
