@@ -197,6 +197,7 @@ def run_healthy(
                 if ends_early:
                     break
                 step += 2 * SETTLE_STEPS  # the evicted worker returns meanwhile
+                training.limit_s += PAUSE_LIMIT_S
     return evictions
 
 

@@ -7,12 +7,11 @@ Delete that file to search again.
 
 **Safe** settings are the shortest timeouts that evict nobody in the healthy run. They are found by bisection, one
 timeout after the other, while the later ones have their defaults. torchft can outlast a pause in its collective or in
-its next quorum, so both orders are tried. One clean run suffices, and an eviction that the length of its pause does not
-explain is given a second try, so chance works in the rival's favor.
+its next quorum, so both orders are tried, and the result that gets through the first round's faults sooner is chosen.
+One clean run suffices, and an eviction that the length of its pause does not explain is given a second try, so chance
+works in the rival's favor. Only that choice and torchft's run at its defaults need a quiet machine.
 
-**Aggressive** settings have the same short value for all timeouts, except for those in ``SHORTEST``.
-
-Where there are several candidates, the one that gets through the faults of the first round soonest is chosen.
+**Aggressive** settings are two to eight steps long. They get one healthy run, which counts their evictions.
 """
 
 from __future__ import annotations
@@ -23,7 +22,7 @@ import math
 import sys
 import threading
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
@@ -43,8 +42,11 @@ SHORTEST = {("torchft", "join"): 0.5, ("torchrun", "heartbeat"): 2.0}
 """The timeouts with another shortest value. With a join timeout below the duration of a step, torchft's replicas keep
 leaving each other out once one has been late. ``c10d`` sends at most one heartbeat a second, and its group fails to
 form if that is also the timeout."""
-AGGRESSIVE_SECONDS = {"torchrun": [1.0], "nvrx": [1.0], "torchft": [1.0, 0.5]}
-"""The candidates. The first two rivals lose most of their time in restarts."""
+AGGRESSIVE = {
+    "torchrun": {"collective": 1.0, "heartbeat": 2.0},
+    "nvrx": {"collective": 1.0, "hang": 1.0},
+    "torchft": {"collective": 0.5, "join": 0.5, "heartbeat": 0.5},
+}
 ORDERS = {
     "torchrun": [{"collective": 10.5, "heartbeat": 2.0}],
     "nvrx": [{"collective": 10.5, "hang": 11.0}],
@@ -94,15 +96,14 @@ class Search:
         """Record a rival's setting, with its run at the defaults or its evictions in the healthy run."""
         if setting == "defaults":
             result = {"timeouts": DEFAULTS[name], "run": self._run(name, DEFAULTS[name], "faults")}
+        elif setting == "aggressive":
+            result = {"timeouts": AGGRESSIVE[name], "evictions": self._run(name, AGGRESSIVE[name], "all pauses")}
         else:
             with ThreadPoolExecutor() as threads:
-                found = threads.map(partial(self._safe, name), ORDERS[name]) if setting == "safe" else _aggressive(name)
-                candidates = list(found)
-                best = candidates[0]
-                if len(candidates) > 1:
-                    times_s = list(threads.map(partial(self._recovering_s, name), candidates))
-                    best = candidates[times_s.index(min(times_s))]
-            result = {"timeouts": best, "evictions": self._healthy(name, best, ends_early=setting == "safe")}
+                best, *others = threads.map(partial(self._safe, name), ORDERS[name])
+            if others:
+                best = min(best, *others, key=partial(self._recovering_s, name))
+            result = {"timeouts": best, "evictions": self._healthy(name, best)}
         self._record(self._found["rivals"][name], setting, result)
 
     def _safe(self, name: str, guesses: dict[str, float]) -> Timeouts:
@@ -113,16 +114,14 @@ class Search:
 
     def _shorten(self, name: str, timeouts: Timeouts, key: str, guess: float) -> Timeouts:
         def is_safe(value: float) -> bool:
-            return not self._healthy(name, {**timeouts, key: value}, ends_early=True, changed_s=value)
+            return not self._healthy(name, {**timeouts, key: value}, changed_s=value)
 
         least = SHORTEST.get((name, key), SECONDS[0])
         value = shortest([least, *(each for each in SECONDS if each > least)], guess, is_safe)
         return {**timeouts, key: value or timeouts[key]}
 
-    def _healthy(self, name: str, timeouts: Timeouts, *, ends_early: bool, changed_s: float = math.inf) -> list[str]:
+    def _healthy(self, name: str, timeouts: Timeouts, changed_s: float = math.inf) -> list[str]:
         """Return the pauses that evicted a worker. ``changed_s`` is the timeout that is being tried."""
-        if not ends_early:
-            return self._run(name, timeouts, "all pauses")
         evictions = self._run(name, timeouts, "pauses")
         if evictions and changed_s > (OUTAGE_S if evictions == ["outage"] else PAUSE_S):
             return self._run(name, timeouts, "pauses again")
@@ -154,11 +153,6 @@ class Search:
         with self._writing:
             table[key] = value
             write_atomically(SETTINGS_FILE, f"{json.dumps(self._found, indent=1)}\n".encode(), mode=0o644)
-
-
-def _aggressive(name: str) -> Iterator[Timeouts]:
-    for seconds in AGGRESSIVE_SECONDS[name]:
-        yield {key: SHORTEST.get((name, key), seconds) for key in DEFAULTS[name]}
 
 
 def main() -> None:

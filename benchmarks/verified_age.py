@@ -5,7 +5,7 @@
 Two agents train a chain of linear layers, which all differ unless ``--identical`` is given. The layers are real but
 small, and the program SLEEPS for most of each step, so that the 45 minutes can run beside other work. The result
 therefore holds only for models whose replay fits into the overhead budget at the default interval, and says nothing
-about the cost for large modules (see ``benchmarks.replay``). The cases run at the same time:
+about the cost for large modules. The cases run at the same time:
 
 - ``default``: the default policy. In a young run, snapshots are seconds or a few minutes apart.
 - ``rare``: a snapshot every 512 steps, as in a large run after days without a failure.
