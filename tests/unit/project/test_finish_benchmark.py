@@ -111,17 +111,17 @@ def test_the_search_finds_the_shortest_safe_timeout_from_any_guess(guess):
 def test_the_tables_compare_with_the_best_rival_of_each_setting():
     lost = {"lmres": [7, 5, 20], "torchrun-safe": [35], "nvrx-safe": [28], "torchft-safe": [14]}
     lines = tables(results_of(lost)).splitlines()
-    assert "| lmres | 3 | 144.0 s (142.0 to 157.0) | 7.0 s | 10.0 s | 2.0 s | 5.0 s |  | identical |" in lines
-    assert "| the best rival at its defaults (torchft) | 0.07 | 0.61 |" in lines
-    assert "| the better of torchrun and NVRx, safe (NVRx) | 0.25 | 0.87 |" in lines
-    assert "| the best rival, safe (torchft) | 0.50 | 0.95 |" in lines
+    assert "| lmres | 3 | 152.0 s (150.0 to 165.0) | 7.0 s | 10.0 s | 2.0 s | 5.0 s |  | identical |" in lines
+    assert "| the best rival at its defaults (torchft) | 0.07 | 0.62 |" in lines
+    assert "| the better of torchrun and NVRx, safe (NVRx) | 0.25 | 0.88 |" in lines
+    assert "| the best rival, safe (torchft) | 0.50 | 0.96 |" in lines
     assert "| NVRx, aggressive | collective 1 s | 2 (slow step, slow save) |" in lines
 
 
 def test_a_run_that_was_cut_off_gives_a_bound():
-    results = results_of({"lmres": [16.3], "nvrx-safe": [15, 20, None]}, defaults_s=(None, None, None))
+    results = results_of({"lmres": [15.5], "nvrx-safe": [15, 20, None]}, defaults_s=(None, None, None))
     assert outcomes(results)["nvrx-safe"].lost_s == 20
-    assert "| NVRx, defaults | 1 | over 300.0 s | over 163.0 s |" in tables(results)
+    assert "| NVRx, defaults | 1 | over 300.0 s | over 155.0 s |" in tables(results)
     assert "at its defaults (torchrun) | under 0.10 |" in tables(results)
 
 
@@ -139,7 +139,7 @@ def test_nothing_is_compared_without_a_run_without_faults():
 def test_the_chart_names_unfinished_runs():
     picture = chart(results_of({"lmres": [3], "nvrx-safe": [15, 20, None]}))
     words = " ".join(ElementTree.fromstring(picture).itertext())
-    assert all(each in words for each in ("140.0 s (3.0 s lost)", "unfinished after 300 s", "1 of 3 unfinished"))
+    assert all(each in words for each in ("148.0 s (3.0 s lost)", "unfinished after 300 s", "1 of 3 unfinished"))
 
 
 def test_a_measurement_begins_with_the_settings_of_every_rival_and_keeps_them(tmp_path):
