@@ -115,7 +115,6 @@ def main() -> None:
     parser.add_argument("--only", nargs="+", default=PRODUCTS, choices=PRODUCTS)
     parser.add_argument("--faults", nargs="+", default=FAULTS, choices=FAULTS)
     parser.add_argument("--sizes", nargs="+", default=["small"], choices=SIZES)
-    parser.add_argument("--costs", choices=["none"], help=argparse.SUPPRESS)
     parser.add_argument("--seed", type=int, help="for the steps of the faults")
     parser.add_argument("--folder", type=Path, help="keep the logs here (default: a folder that is removed)")
     options = parser.parse_args()

@@ -83,7 +83,8 @@ DEVICE = struct.Struct("@QQQQ")  # completed events, time of the last completion
 DEVICE_OFFSET = 176
 SIGNAL_DELIVERY_OFFSET = 208
 STOPPED_OFFSET = 216
-STOPPED, STOPPED_FOR_RESTORE = 1, 2
+STOPPED = 1
+STOPPED_FOR_RESTORE = 2
 """The values at ``STOPPED_OFFSET`` once the worker is being stopped. With the second, a plan restores a snapshot."""
 PIPELINE_NEIGHBORS = struct.Struct("@Qqq")
 PIPELINE_NEIGHBORS_OFFSET = 224

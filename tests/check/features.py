@@ -32,7 +32,7 @@ FEATURES = {
     "warm_start": Feature(
         "fork servers, warm workers and compiler caches",
         """*/rendezvous/warm_start */rendezvous/fork_safety */rendezvous/compiler_caches */adapters/warm_environ
-        */system/python_support */link/import_order""",
+        */system/python_support */system/lazy_dataclasses */link/import_order""",
     ),
     "recovery": Feature(
         "crashed workers, lost hosts and standbys: the agent, the planner and the simulator",
@@ -100,7 +100,8 @@ FEATURES = {
     "hangs": Feature(
         "detecting and localizing hangs, without false alarms",
         """golden/detections properties/device_hangs properties/scout_* device/timeline */scout/activity */scout/hangs
-        */scout/localize */scout/resume_timeouts */scout/peer_groups_and_links */rendezvous/hang_monitor
+        */scout/localize */scout/standstill
+        */scout/resume_timeouts */scout/peer_groups_and_links */rendezvous/hang_monitor
         */rendezvous/*inspection */rendezvous/stacks */rendezvous/node_monitors */adapters/worker_watch
         */adapters/sampling */adapters/flight_recorder
         */adapters/progress_page */adapters/call_site_profiler */adapters/timeline */system/thread_frames""",

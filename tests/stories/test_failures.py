@@ -42,7 +42,7 @@ def test_a_worker_is_killed_then_raises_and_then_a_node_is_lost(tmp_path):
                 choices = [node.state.interval_choice for node in observer.status().nodes if node.node_id == "s"]
                 return choices[0] and choices[0].between_failures_s
 
-            assert 150 <= run.wait("the interval's reason", expected_s) < 300, "ten minutes, and three failures"
+            assert run.wait("the interval's reason", expected_s) < 150, "frequent failures count at their real rate"
         outputs = [lmres(run.cluster, *words) for words in (("status", "-v"), ("incidents",))]
         run.end()
         assert_no_internal_words(run.cluster, *outputs)

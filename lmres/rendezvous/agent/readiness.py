@@ -20,6 +20,7 @@ from lmres.link.modules import LATE_IMPORT_PREFIX, LOAD_TIME_ENV_PREFIXES, env_n
 from lmres.rendezvous.agent.code.command import with_arguments
 from lmres.rendezvous.agent.compiler_caches import CompilerCaches
 from lmres.rendezvous.agent.context import AgentContext, now_ms, start_thread
+from lmres.rendezvous.agent.idle_cores import IdleCores
 from lmres.rendezvous.protocol.control_cycle import CycleOutcome
 from lmres.rendezvous.protocol.records import NVLINKS, RDMA_PORTS, HostFingerprint, ProgramImports
 from lmres.rendezvous.protocol.view import StoreView
@@ -70,6 +71,9 @@ class Readiness:
         self._imports_revision = 0  # Revision of the newest ``ProgramImports`` record that was applied.
         self._partial_imports: tuple[str, ...] = ()
         self._next_partial_list_ms = 0
+        self._starting_imports: tuple[str, ...] = ()
+        """What a starting worker has imported so far: this node's first one, or on a standby that of slot 0."""
+        self._idle_cores = IdleCores(now_ms())
         if context.attaches_to_workers and context.policy.workers.warm:
             preload = context.policy.workers.preload
             if not isinstance(preload, bool):
@@ -139,7 +143,8 @@ class Readiness:
                 if self.fork_server is not None and self.fork_server.add_imports(names):
                     self.fork_server.refresh()
             case PartialImports() if self.fork_server is not None and not is_wrapped:
-                self.fork_server.follow_imports(unpack(message.packed))
+                self._starting_imports = tuple(unpack(message.packed))
+                self._context.wake()
             case FirstStep() if self.fork_server is not None and not is_wrapped:
                 # Replace a server that the launch has interrupted, or that could not serve it.
                 self.fork_server.refresh()
@@ -154,7 +159,8 @@ class Readiness:
         self._is_first_slot = outcome.slot == 0 and not outcome.group
         if self.fork_server is not None:
             self._warm_standby(self.fork_server, is_parked=is_standby and plan is not None)
-            self._update_partial_list(self.fork_server.partial_imports)
+            self._follow_start(self.fork_server)
+            self._update_partial_list(self._starting_imports)
         if plan is None or not self._context.attaches_to_workers:
             return
 
@@ -170,6 +176,12 @@ class Readiness:
     def on_store_replaced(self) -> None:
         self._imports_revision = 0
 
+    def _follow_start(self, fork_server: ForkServer) -> None:
+        """Import along with a starting worker, if a core is idle. Otherwise that would delay the first step."""
+        is_behind = not fork_server.reported_imports and self._starting_imports != fork_server.partial_imports
+        if is_behind and self._idle_cores.has_spare(now_ms()):
+            fork_server.follow_imports(self._starting_imports)
+
     def _update_partial_list(self, names: tuple[str, ...]) -> None:
         """Choose the partial import list to publish."""
         if self._is_first_slot and names != self._partial_imports and now_ms() >= self._next_partial_list_ms:
@@ -179,7 +191,7 @@ class Readiness:
 
     def _warm_standby(self, fork_server: ForkServer, *, is_parked: bool) -> None:
         """Preload the published imports in a standby's fork server, where they cannot slow down any training."""
-        needs_refresh = is_parked and not self._is_parked
+        needs_refresh = is_parked and not self._is_parked and bool(fork_server.reported_imports)
         self._is_parked = is_parked
         fork_server.is_node_idle = is_parked
         if not is_parked:
@@ -188,7 +200,7 @@ class Readiness:
         plan = self._context.agent.view.newest_plan()
         if plan is not None and self._launch is not None and self._is_store_trusted():
             command = with_arguments(self._launch.args, plan.code_version.arguments, local_rank=0)
-            needs_refresh |= fork_server.expect_command(command)
+            needs_refresh |= fork_server.expect_command(command) and fork_server.pid is not None
 
         previous_revision = self._imports_revision
         for stored, imports in self._context.agent.view.scan(ProgramImports):
@@ -197,7 +209,7 @@ class Readiness:
             names = _shareable_imports(_decode_imports(imports.names), self._is_store_trusted())
             fork_server.adopt_exclusions(_decode_imports(imports.excluded))
             if imports.is_partial:
-                fork_server.follow_imports(names)
+                self._starting_imports = tuple(names)
             else:
                 log.debug("the running program imports %d modules", len(names))
                 needs_refresh |= fork_server.add_imports(names)

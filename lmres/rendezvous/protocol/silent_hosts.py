@@ -108,9 +108,11 @@ def due_timeouts(
     if not has_snapshot:
         if stored is None:
             return None
-        host = replica = SilenceTimeout(ms=full_ms, reason="no_snapshot")
+        host = SilenceTimeout(ms=full_ms, reason="no_snapshot")
+        replica = host
     elif len(silent) > 1:
-        host = replica = SilenceTimeout(ms=full_ms, reason="many")
+        host = SilenceTimeout(ms=full_ms, reason="many")
+        replica = host
     else:
         extra_ms = 2 * max(0, config.heartbeat_interval_ms - USUAL_INTERVAL_MS)
         host = _apply(replace(HOST_RULE, floor_ms=HOST_RULE.floor_ms + extra_ms), config, recovery_ms, longest[0])

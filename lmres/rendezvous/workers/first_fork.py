@@ -74,7 +74,8 @@ def _imported_packages(node: ast.AST) -> Iterator[str]:
 
 
 def _begins_with_torch(script: ast.Module, folders: Sequence[str]) -> bool:
-    for statement in script.body[ast.get_docstring(script) is not None :]:
+    statements = script.body if ast.get_docstring(script) is None else script.body[1:]
+    for statement in statements:
         packages = list(_imported_packages(statement))
         if not packages:
             return False

@@ -141,10 +141,8 @@ def early_wait(kind: Standstill, history: StallHistory, *, recovery_ms: int, lon
         recovery_ms: The cost of a recovery in this run.
         long_ms: The long timeout.
     """
-    if kind == "deadlock":
-        pause_ms, ceiling_ms = history.deadlock_ms, short_timeout_ms(history)
-    else:
-        pause_ms, ceiling_ms = history.blocked_ms, long_ms
+    pause_ms = history.deadlock_ms if kind == "deadlock" else history.blocked_ms
+    ceiling_ms = short_timeout_ms(history) if kind == "deadlock" else long_ms
     return WAIT_RULES[kind].wait(recovery_ms=recovery_ms, longest_pause_ms=pause_ms, ceiling_ms=ceiling_ms)
 
 

@@ -93,7 +93,7 @@ def test_a_copied_event_file_suffices_and_the_missing_parts_are_named(
 
     assert main(["report", "--events", "copy.jsonl", "--to", "report.tar.gz"]) == 0
     files = contents(io.BytesIO((tmp_path / "report.tar.gz").read_bytes()))
-    assert sorted(files) == ["README.txt", "nodes/1-.._a/events.jsonl", "versions.txt"]
+    assert sorted(files) == ["README.txt", "nodes/1-.._a/events.jsonl", "pauses.txt", "versions.txt"]
     for part in ("live status", "incidents", "launch", "workers' output", "doctor's results"):
         assert f"missing: the {part}" in files["README.txt"]
 

@@ -63,8 +63,8 @@ def test_a_finding_waits_for_the_control_thread(monkeypatch: pytest.MonkeyPatch)
     vault.start()
     vault.join()
     assert bench.pokes == 1 and bench.evidence == [] and threads == []
-    bench.detectors.on_cycle(OUTCOME)
-    bench.detectors.on_cycle(OUTCOME)
+    bench.detectors.on_cycle(OUTCOME, None)
+    bench.detectors.on_cycle(OUTCOME, None)
     assert threads == [threading.current_thread()] and len(bench.evidence) == 1
 
 
@@ -72,7 +72,7 @@ def test_a_finding_of_an_old_generation_is_ignored(monkeypatch: pytest.MonkeyPat
     bench = Bench()
     monkeypatch.setattr(corruption, "evidence_from_vault", lambda found, **more: pytest.fail("not asked"))
     bench.detectors.report_corruption(replace(FOUND, origin=2))
-    bench.detectors.on_cycle(OUTCOME)
+    bench.detectors.on_cycle(OUTCOME, None)
     assert bench.evidence == [] and bench.events == []
 
 
@@ -81,5 +81,5 @@ def test_a_finding_that_can_not_be_judged_is_reported_once(monkeypatch: pytest.M
     monkeypatch.setattr(corruption, "evidence_from_vault", Mock(side_effect=IndexError))
     for _ in range(2):
         bench.detectors.report_corruption(FOUND)
-        bench.detectors.on_cycle(OUTCOME)
+        bench.detectors.on_cycle(OUTCOME, None)
     assert [(e["event"], e["parts"]) for e in bench.events] == [("protection_off", ["corruption"])]
