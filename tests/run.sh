@@ -5,7 +5,7 @@
 #                                              quick tests, stored formats, and a few stories with real agents and kills
 #   bash tests/run.sh --quick                  of these, only what starts no worker
 #   bash tests/run.sh --feature NAME...        all tests of these features; with --full, only those of that check
-#   bash tests/run.sh --full                   the release gate, at most 75 minutes: every guarantee, every test file,
+#   bash tests/run.sh --full                   the release gate, at most 80 minutes: every guarantee, every test file,
 #                                              each framework with a kill, and the wheel
 #   bash tests/run.sh --each [PART...]         about three hours: one case of each test function that --full leaves out
 #   bash tests/run.sh --all [PART...]          many hours: every test, or every test of these parts

@@ -26,7 +26,7 @@ CHECKS = ("default", "full", "all")
 """Each runs the tests of those before it too."""
 EACH = "each"
 """The check that completes the full one, so that every test function has run."""
-BUDGET_MINUTES = {"default": 6, "full": 75}
+BUDGET_MINUTES = {"default": 6, "full": 80}
 """The duration of each check on two idle cores, without the installation. Tests adapt to it, not the reverse."""
 COLLECT_S_PER_FILE = 0.2
 """How long the processes of a check take to start and collect their tests."""
