@@ -1,4 +1,4 @@
-"""Tell whether this host has a core to spare, for work that is worth doing only if it delays no worker."""
+"""Tell whether this host has cores to spare, for work that is worth doing only if it delays no worker."""
 
 import os
 
@@ -6,7 +6,10 @@ import psutil
 
 WINDOW_MS = 300
 """The least time over which the load is averaged. The kernel counts in ticks of 10 ms."""
-MIN_IDLE_CORES = 0.7
+MAX_WINDOW_MS = 2_000
+"""A longer time since the last reading says little about the present load."""
+MIN_IDLE_CORES = 1.5
+"""One core also falls idle while a worker waits for a slower one, which then needs it."""
 
 
 class IdleCores:
@@ -18,10 +21,13 @@ class IdleCores:
         self._has_spare = False
 
     def has_spare(self, now_ms: int) -> bool:
-        """Return whether a core was idle for most of the latest complete window."""
-        if now_ms - self._read_ms >= WINDOW_MS:
+        """Return whether more than one core was idle in the latest complete window."""
+        window_ms = now_ms - self._read_ms
+        if window_ms >= WINDOW_MS:
             idle_s = _idle_s()
-            self._has_spare = 1000 * (idle_s - self._idle_s) >= MIN_IDLE_CORES * (now_ms - self._read_ms)
+            self._has_spare = (
+                window_ms <= MAX_WINDOW_MS and 1000 * (idle_s - self._idle_s) >= MIN_IDLE_CORES * window_ms
+            )
             self._read_ms = now_ms
             self._idle_s = idle_s
         return self._has_spare

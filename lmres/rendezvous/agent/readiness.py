@@ -177,7 +177,7 @@ class Readiness:
         self._imports_revision = 0
 
     def _follow_start(self, fork_server: ForkServer) -> None:
-        """Import along with a starting worker, if a core is idle. Otherwise that would delay the first step."""
+        """Import along with a starting worker, if cores are idle. Otherwise that would delay the first step."""
         is_behind = not fork_server.reported_imports and self._starting_imports != fork_server.partial_imports
         if is_behind and self._idle_cores.has_spare(now_ms()):
             fork_server.follow_imports(self._starting_imports)
