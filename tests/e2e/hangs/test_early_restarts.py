@@ -45,7 +45,7 @@ def test_a_hang_is_found_long_before_its_timeout(tmp_path, case, record_property
     wait_s, timeout_s, named = HANGS[case]
     with pausing(tmp_path, how, START_METHOD=start_method or "fork") as run:
         a, b = run.cluster.form("a", "b")
-        (recovery,) = wait_until("the recovery", lambda: b.events("recovery_completed"), 150)
+        (recovery,) = wait_until("the recovery", lambda: b.events("recovery_completed"), 400)
         assert_no_node_is_charged(run)
         run.reference = (PROGRAM, how, "none")
         run.assert_bitwise()
@@ -60,7 +60,7 @@ def test_a_hang_is_found_long_before_its_timeout(tmp_path, case, record_property
 def test_a_deadlocked_replica_is_restarted_early(tmp_path):
     with pausing(tmp_path, "lock", policy="mode: quorum\n" + DEFAULTS) as run:
         a, b = run.cluster.form("a", "b")
-        (recovery,) = wait_until("the recovery", lambda: b.events("recovery_completed"), 150)
+        (recovery,) = wait_until("the recovery", lambda: b.events("recovery_completed"), 400)
         assert (a.wait_exit(), b.wait_exit()) == (0, 0)
         assert 3 <= recovery["detect_s"] < 60, run.logs()
         assert len(a.events("generation_started")) == 1

@@ -8,7 +8,7 @@ import pytest
 from tests.e2e.kit.cluster import wait_until
 from tests.e2e.kit.running import running
 
-HEALTHY_LINES = ("this agent is", "the run is protected", "the run has succeeded")
+HEALTHY_LINES = ("this agent is", "the run is protected", "the run has succeeded", "needs all replicas")
 
 
 @pytest.mark.parametrize("mode", ["restart", "quorum"])

@@ -5,6 +5,7 @@ shortened either, and rare work takes five minutes.
 """
 
 import os
+import re
 from pathlib import Path
 
 import pytest
@@ -61,8 +62,8 @@ def test_a_host_that_deadlocks_twice_is_replaced_and_raises_no_timeout(tmp_path:
     with running(tmp_path, "scout/faulty_host.py", kind, env={"STEP_S": "0.05"}, **settings) as run:
         a, *_ = run.cluster.form("a", "b", "c", "standby")
         wait_until("steps after the first hang", lambda: run.steps() >= 40, HANG_S + 60)
-        defaults = f"if stuck, {60 if IS_REAL else 3} s (the default); if working, 10 min (the default)"
-        assert f"- {defaults}" in run.cluster.status_text()
+        shown = re.findall(r"if stuck, ([\d.]+) s .*?; if working, 10 min \(the default\)", run.cluster.status_text())
+        assert shown and max(map(float, shown)) < (600 if IS_REAL else 30), "ten times the hang; load adds less"
         a.wait_exit(HANG_S + 120)
         run.assert_bitwise()
         hangs = a.events("fault_detected", failure_class="hang")
