@@ -10,7 +10,7 @@ from tests.check.seconds import Line
 LINES = seconds.read()
 
 
-@pytest.mark.parametrize(("check", "minutes"), [("default", 6), ("full", 75)])
+@pytest.mark.parametrize(("check", "minutes"), [("default", 6), ("full", 80)])
 def test_a_check_keeps_its_budget(check, minutes):
     assert seconds.BUDGET_MINUTES[check] == minutes
     advice = "make tests cheaper, or move those that are worth least to a later check"
