@@ -1,6 +1,6 @@
 """Measure the start of a healthy job: the time from its launch to its first steps, relative to plain torchrun.
 
-    python -m benchmarks.healthy_start [--hosts 1 3] [--starts 5] [--steps 20] [--cold]
+    python -m benchmarks.healthy_start [--hosts 1 3] [--starts 5] [--steps 20]
 
 The launches take turns: plain torchrun with ``c10d``, the same command after ``lmres run --``, and torchrun with
 ``--rdzv-backend=lm_resiliency``. Each start has new hosts that share nothing, with one worker each. That needs root.
@@ -12,9 +12,6 @@ the file cache and writes the bytecode. Run nothing else on the machine.
 - ``processor``: the processor time that all processes have used by then
 
 Each figure is the median of the starts, and each ratio is relative to the median of plain torchrun.
-
-The program imports only torch, so its first workers are forked. With ``--cold`` it begins by setting an environment
-variable. Then the first workers and the fork server each import torch, as for a program that uses other packages.
 """
 
 from __future__ import annotations
@@ -40,7 +37,6 @@ LAUNCHES = {
     "backend": f"{TORCHRUN} --rdzv-backend=lm_resiliency --rdzv-conf=policy=default --max-restarts=3",
 }
 PROGRAM = HERE / "healthy_start.py"
-COLD_HEAD = 'import os\nos.environ["TOKENIZERS_PARALLELISM"] = "false"\n'
 
 
 def processor_s(job: Job) -> float:
@@ -100,9 +96,8 @@ def main() -> None:
     parser.add_argument("--hosts", type=int, nargs="+", default=[1, 3])
     parser.add_argument("--starts", type=int, default=5, help="of each launch")
     parser.add_argument("--steps", type=int, default=20)
-    parser.add_argument("--cold", action="store_true", help="use a program whose first workers are not forked")
     options = parser.parse_args()
-    source = (COLD_HEAD if options.cold else "") + PROGRAM.read_text()
+    source = PROGRAM.read_text()
     for launch in LAUNCHES:
         measure(launch, source, hosts=1, steps=1)
     rows = [row for hosts in options.hosts for row in compare(source, hosts, options.starts, options.steps)]

@@ -138,7 +138,7 @@ def warn_of_unused_settings(policy: Policy) -> None:
     differences = diff_policies(policy_to_dict(policy), policy_to_dict(Policy()), ("mine", "default"))
     unused_prefixes = _UNUSED_IN_QUORUM_MODE if policy.mode == "quorum" else ("quorum.",)
     unused_fields = [line.split(":")[0] for line in differences if line.startswith(unused_prefixes)]
-    if policy.workers.preload is True and not policy.workers.warm:
+    if policy.workers.preload and not policy.workers.warm:
         unused_fields.append("workers.preload")
     if unused_fields:
         log.warning(

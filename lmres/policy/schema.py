@@ -141,10 +141,10 @@ class Workers(Section):
     warm: bool = setting(
         True, "If possible, fork restarted workers from a process that has already imported what the program needs."
     )
-    preload: bool | Auto = setting(
-        AUTO,
+    preload: bool = setting(
+        False,
         "Fork the first workers too. Requires warm, and a program that sets no environment variables before it"
-        " imports torch; auto: if the program's source shows that this changes nothing.",
+        " imports torch.",
     )
     code: Literal["pinned", "disk"] = setting(
         "pinned",

@@ -24,7 +24,6 @@ from lmres.rendezvous.agent.idle_cores import IdleCores
 from lmres.rendezvous.protocol.control_cycle import CycleOutcome
 from lmres.rendezvous.protocol.records import NVLINKS, RDMA_PORTS, HostFingerprint, ProgramImports
 from lmres.rendezvous.protocol.view import StoreView
-from lmres.rendezvous.workers.first_fork import may_fork_first_workers
 from lmres.rendezvous.workers.fork_safety import WorkerLaunch
 from lmres.rendezvous.workers.warm_start import ForkServer
 from lmres.scout.health import rdma
@@ -76,8 +75,6 @@ class Readiness:
         self._idle_cores = IdleCores(now_ms())
         if context.attaches_to_workers and context.policy.workers.warm:
             preload = context.policy.workers.preload
-            if not isinstance(preload, bool):
-                preload = launch is not None and may_fork_first_workers(launch)
             attachment_module, _, _ = ATTACHMENTS[context.policy.workers.resume].partition(":")
             own_imports = (attachment_module,) if context.policy.checkpoint.enabled else ()
             self.fork_server = ForkServer(

@@ -15,7 +15,6 @@ code from torch until a recovery plan has decided what to do.
 - ``guardian`` and ``guardian_main`` run a small process that kills the workers if the agent dies or freezes.
 - ``proctree`` finds and kills a worker's descendants without affecting other processes.
 - ``warm_start`` and ``fork_safety`` manage the fork server, which preloads the program's imports for fast restarts.
-- ``first_fork`` decides whether the first workers may be forked from it too.
 
 This file imports nothing, so that each module can be imported independently.
 """

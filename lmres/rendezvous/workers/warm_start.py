@@ -8,7 +8,7 @@ milliseconds, and one server serves all local ranks for any number of restarts. 
    ``fork_safety`` checks this, and the reason for a cold start is logged in each generation.
 2. On a host with idle cores, the server follows the first worker. It imports each package as soon as that worker
    has, and so lags by about one package. A standby's server follows the first worker of slot 0. Nothing is forked
-   before a worker has reported its complete list of imports, except with ``preload`` (see ``first_fork``).
+   before a worker has reported its complete list of imports, except with ``preload``.
 3. A launch waits for a server that is still importing, because new processes would repeat those imports from the
    beginning. It does not wait for a server that will be replaced, except with ``preload``.
 4. If modules start a thread, or read the rank or another unknown value, the server still imports the whole list, to
