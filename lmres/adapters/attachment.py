@@ -147,7 +147,7 @@ class Attachment(abc.ABC):
         self.numerics = NumericsChecks(engine, self.guard, monitor, reporter, context.before_fault_exit)
         self.divergence = DivergenceDetector(engine.objects.roots, self._report_divergence)
         self.replays = ReplayRunner(engine, settings, context.vault, reporter)
-        self.outputs = OutputKeeper(engine, settings, reporter.mark_progress)
+        self.outputs = OutputKeeper(engine, settings, reporter)
         self.user_checkpoints.on_saved_path = self.outputs.on_save
         contents.update_notes = self.outputs.update_notes
         self.resumer: ResumeListener | None = None

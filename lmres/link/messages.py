@@ -201,6 +201,10 @@ class SnapshotTaken(LinkMessage, frozen=True):
     blocking_ms: Number
 
 
+class NoteWritten(LinkMessage, frozen=True):
+    """The worker has written its journal of outputs, or the record of its saves, into the state directory."""
+
+
 class NotFinite(LinkMessage, frozen=True):
     """Parameters were NaN or infinite at this step. With ``may_recover``, the run waits for the program to recover."""
 

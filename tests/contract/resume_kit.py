@@ -426,6 +426,7 @@ def _attach(job: dict[str, Any], rank: int) -> Any:
     if resumes and str(rank) in os.environ.get("KIT_FETCHING", "").split() and restored.reshard_source is None:
         restored = _still_fetching(restored, note("awaited"))
     report = SimpleNamespace(
+        report_note=lambda: None,
         report_state_loaded=lambda size: None,
         mark_progress=lambda: None,
         report_seeking=lambda: None,

@@ -53,7 +53,7 @@ def build(
         if on_protection_stopped is not None and not attachment.engine.gate.is_closed:
             attachment.engine.protection.disable_at_next_forward(on_protection_stopped)
 
-    own_checkpoints = WorkerCheckpoints(settings)
+    own_checkpoints = WorkerCheckpoints(settings, reporter.report_note)
     context = WorkerContext(
         settings=own_checkpoints.settings,
         own_checkpoints=own_checkpoints,

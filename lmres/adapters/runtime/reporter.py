@@ -37,6 +37,9 @@ class Reporter:
         self._last_report_s = now_s
         self._session.send(messages.SnapshotTaken(step, size, round(blocking_ms, 3)))
 
+    def report_note(self) -> None:
+        self._session.send(messages.NoteWritten())
+
     def report_state_loaded(self, size: int) -> None:
         self._session.send(messages.StateLoaded(size))
 

@@ -18,6 +18,7 @@ import psutil
 
 from lmres.adapters.interpose import patches, table
 from lmres.adapters.runtime.call_stack import is_user_file, program_stack
+from lmres.adapters.runtime.reporter import Reporter
 from lmres.adapters.steps.engine import StepEngine
 from lmres.adapters.steps.listeners import NEVER, ForwardArguments, StepListener
 from lmres.adapters.verification import ranks
@@ -60,7 +61,7 @@ class OutputKeeper(StepListener):
     Args:
         engine: Carries the journal from one process to the next.
         settings: This worker's resume settings.
-        mark_progress: Keeps long work on the disk from being taken for a hang.
+        reporter: Tells the agent about a new journal, and keeps long work on the disk from being taken for a hang.
 
     Attributes:
         on_occasional_write: Called in the step of a write that does not recur in every step.
@@ -69,7 +70,7 @@ class OutputKeeper(StepListener):
         is_earlier_output: Stands in for the journal after a snapshot of a format that has none.
     """
 
-    def __init__(self, engine: StepEngine, settings: ResumeSettings, mark_progress: Callable[[], None]) -> None:
+    def __init__(self, engine: StepEngine, settings: ResumeSettings, reporter: Reporter) -> None:
         self.on_occasional_write: Callable[[], None] = lambda: None
         self.is_earlier_output: Callable[[str], bool] = lambda path: False
         self.replaced_folders: dict[str, str] = {}
@@ -77,7 +78,8 @@ class OutputKeeper(StepListener):
         self.journal = Journal()
         self._engine = engine
         self._settings = settings
-        self._mark_progress = mark_progress
+        self._mark_progress = reporter.mark_progress
+        self._report_note = reporter.report_note
         self._state_dir = os.environ.get("LMRES_STATE_DIR", "")
         self._rank = int(os.environ.get("RANK", "0"))
         self._start_folder = os.path.realpath("/proc/self/cwd")
@@ -385,6 +387,7 @@ class OutputKeeper(StepListener):
                 if self._state_dir:
                     with contextlib.suppress(OSError):  # the state directory is full or gone; the snapshot has it
                         write_atomically(self._node_file(str(self._rank)), notes.output_journal.encode())
+                        self._report_note()
 
 
 def _is_open_test() -> Callable[[str], bool]:

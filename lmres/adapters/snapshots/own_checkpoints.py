@@ -77,11 +77,17 @@ class WorkerCheckpoints(OwnCheckpoints):
         settings: The given settings, which demand the snapshot as long as the run repeats abandoned steps.
     """
 
-    def __init__(self, settings: ResumeSettings) -> None:
+    def __init__(self, settings: ResumeSettings, on_written: Callable[[], None]) -> None:
         state_dir = os.environ.get("LMRES_STATE_DIR")
         path = node_file(state_dir, settings.job_began_s, SAVES) if state_dir else None
         stored = path.read_bytes() if path is not None and path.exists() else b""
-        super().__init__(stored, lambda data: None if path is None else write_atomically(path, data))
+
+        def write(data: bytes) -> None:
+            if path is not None:
+                write_atomically(path, data)
+                on_written()
+
+        super().__init__(stored, write)
         is_behind = 0 < settings.resume_step < self._record.abandoned_step
         self.settings = replace(settings, repeats_rejected_steps=True) if is_behind else settings
         if settings.distrusts_log and settings.resume_step:

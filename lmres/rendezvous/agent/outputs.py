@@ -9,7 +9,6 @@ import functools
 import logging
 import os
 import threading
-import time
 from collections.abc import Callable, Container, Mapping, Sequence
 from pathlib import Path
 
@@ -25,8 +24,6 @@ from lmres.store.api import Store
 
 log = logging.getLogger("lmres")
 
-PUBLISH_INTERVAL_S = 0.05
-"""Shorter than any restart, so that the next setups on other hosts get the journals of the last snapshot."""
 LAUNCH_TIMEOUT_S = 120.0
 CLOSE_TIMEOUT_S = 8.0
 
@@ -44,7 +41,7 @@ class OutputGuard:
         self._has_launched = False
         self._ranks_in_setup: set[int] = set()
         self._may_have_new_settings = False
-        self._has_new_snapshot = False
+        self._is_due = threading.Event()
         self._is_closed = False
         self._publisher: threading.Thread | None = None
         self._work_lock = threading.Lock()
@@ -80,19 +77,18 @@ class OutputGuard:
     def on_first_step(self, rank: int) -> None:
         self._ranks_in_setup.discard(rank)
 
-    def on_snapshot(self) -> None:
-        """Pass the journals on, now and whenever they change. Workers do not report every snapshot."""
+    def publish_soon(self) -> None:
+        """Pass the changed notes on. Each snapshot is an occasion to repeat what has failed before."""
 
         def publish() -> None:
-            while not self._is_closed:
+            while self._is_due.wait() and not self._is_closed:
+                self._is_due.clear()
                 with self._work_lock:
-                    is_due, self._has_new_snapshot = self._has_new_snapshot, False
-                    if not self._is_closed and (self._notes.have_files_changed() or is_due):
+                    if not self._is_closed:
                         self._notes.read_own()
                         self._notes.publish()
-                time.sleep(PUBLISH_INTERVAL_S)
 
-        self._has_new_snapshot = True
+        self._is_due.set()
         if self._publisher is None or not self._publisher.is_alive():
             on_error = functools.partial(_log_failure, "record the program's outputs")
             self._publisher = start_thread("lmres-outputs", publish, on_error)
@@ -107,6 +103,7 @@ class OutputGuard:
             self._notes.write_files(is_last=True)
 
         self._is_closed = True
+        self._is_due.set()
         self._work("put back the program's outputs", end, CLOSE_TIMEOUT_S)
         self._store.close()
 

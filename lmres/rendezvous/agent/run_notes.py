@@ -14,7 +14,6 @@ from lmres.errors import StoreUnavailable
 from lmres.gemini.files.layout import JOURNAL_PREFIX, SAVES_NAME
 from lmres.gemini.files.storage import open_storage
 from lmres.gemini.files.storage_path import StoragePath, to_storage_path
-from lmres.outputs.appends import Stamp, stamp_of
 from lmres.outputs.journal import ALL_NOTES, SAVES, node_file
 from lmres.rendezvous.agent.context import AgentContext, start_thread
 from lmres.store.api import MAX_TXN_OPS, Get, Put, Range, Store, Txn
@@ -40,8 +39,6 @@ class RunNotes:
         self._store = store
         self._prefix = context.agent.keys.outputs
         self._own: list[str] = []
-        self._own_paths: list[str] = []
-        self._stamps: list[Stamp | None] = []
         self._folder: StoragePath | None = None
         self._in_store: dict[str, str] = {}
         self._in_files: dict[str, str] = {}
@@ -51,13 +48,7 @@ class RunNotes:
         """Name this node's ranks, and the folder of the run's checkpoints if there is one."""
         self.read_own()
         self._own = _names_of(ranks)
-        self._own_paths = [str(_node_file(self._context, name)) for name in self._own]
         self._folder = to_storage_path(run_folder) if run_folder else None
-
-    def have_files_changed(self) -> bool:
-        """Return whether a note of this node's ranks has been written since the last call. This reads none."""
-        earlier, self._stamps = self._stamps, list(map(stamp_of, self._own_paths))
-        return earlier != self._stamps
 
     def read_own(self) -> None:
         self.texts |= _read_node_files(self._context, self._own)

@@ -593,8 +593,8 @@ class WorkerGroup:
                 self._outputs.on_first_step(rank)
                 if worker.attached is not None:
                     self.is_wrapped = True
-            case messages.SnapshotTaken():
-                self._outputs.on_snapshot()
+            case messages.NoteWritten() | messages.SnapshotTaken():
+                self._outputs.publish_soon()
             case messages.AbortBuffer():
                 try:
                     worker.open_abort_message(message.fd)

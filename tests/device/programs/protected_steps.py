@@ -95,6 +95,7 @@ def protect(interval_steps=1):
         report_protection_off=NOTES.problems.append,
         requested_pause_step=lambda: 0,
         mark_progress=ignore,
+        report_note=ignore,
     )
     report.report_cannot_seek = report.report_and_exit = NOTES.problems.append
     report.report_comparison_status = lambda reason, armed: NOTES.problems.append(reason)
