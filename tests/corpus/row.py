@@ -77,7 +77,7 @@ class Attempt:
     ``unprotected``. ``is_newer``: the program continued from its own checkpoint, which is newer than the state.
     ``effects``: one sentence for each file, table or server that got something wrong or twice.
     ``warning``: why lmres has said, before the failure, that a resume would not be exact. None if that is not known.
-    On the simulated GPU, ``alarms`` has the false alarms, and ``tolerance`` the median relative tolerance of a tensor.
+    ``alarms``: the false alarms. ``tolerance``: on the simulated GPU, the median relative tolerance of a tensor.
     """
 
     where: str

@@ -338,6 +338,11 @@ def _alarms_of_agent(node: Node, kills: int) -> list[str]:
     return [*(each["reason"] for each in plans), *device.complaints(node.log)]
 
 
+def _hangs(node: Node) -> list[str]:
+    """Return the restarts for a hang, which no program of the corpus has."""
+    return [each["reason"] for each in node.events("plan_committed", failure_class="hang")]
+
+
 def _agents(bench: Bench, row: Row, folder: Path, count: int) -> Iterator[Attempt]:
     clean = Clean(bench, row, folder)
     as_in_clean_run = dict(each.split("=") for each in BEFORE_IMPORTS if row.python)
@@ -377,7 +382,7 @@ def _agents(bench: Bench, row: Row, folder: Path, count: int) -> Iterator[Attemp
             words=words,
             clean_words=clean.life.last_words,
             is_newer=bool(own) and all(step in kills for step in own),
-            alarms=_alarms_of_agent(node, len(kills) + int(row.refuses_leftovers)) if row.device_seed else (),
+            alarms=_alarms_of_agent(node, len(kills) + int(row.refuses_leftovers)) if row.device_seed else _hangs(node),
             stderr=log[-2 * STDERR_CHARS :],
         )
         starts = [*own, *(each["resume_step"] for each in node.events("generation_started"))]
