@@ -291,7 +291,8 @@ class _Pickler(pickle.Pickler):
             is_allowed = not arguments[1].startswith("__")
         elif factory in _ALLOCATORS:
             cls, *rest = arguments
-            is_allowed = data_classes.may_call(cls, rest) if any(rest) else data_classes.is_data_class(cls)
+            has_arguments = bool(rest) if factory is _ALLOCATORS[0] else any(rest)  # or else a tuple and a dict
+            is_allowed = data_classes.may_call(cls, rest) if has_arguments else data_classes.is_data_class(cls)
         else:
             is_allowed = data_classes.may_call(factory, arguments)
             if not data_classes.is_class(factory) and not data_classes.is_class(getattr(factory, "__self__", None)):

@@ -369,3 +369,8 @@ def test_an_object_that_is_rebuilt_beside_an_equal_one_is_not_left_empty(monkeyp
     monkeypatch.setattr("lmres.adapters.variables.pickling.Pickle.is_same", lambda *_: True)
     then, now, _ = carry(lambda: {"curve": np.poly1d([1, 2])}, lambda held: held.update(curve=np.poly1d([1, 2])))
     assert now["curve"](3) == then["curve"](3)
+
+
+def test_the_arguments_of_a_constructor_need_no_truth_value():
+    """An array has none, and neither has a clause in the cache of SQLAlchemy's engine."""
+    assert pickling.dump(np.linalg.eigh(np.eye(2))).stream
