@@ -181,7 +181,8 @@ class Attachment(abc.ABC):
 
         if settings.steps_made and not engine.declared.is_active:
             engine.listeners.add(self.start_step)
-        engine.listeners.add(source, *listeners, collection, hashing, StepTiming(engine, guard, reporter, schedule))
+        engine.listeners.add(source, *listeners, collection, hashing, StepTiming(engine, guard, schedule))
+        engine.dispatcher.requested_pause_step = reporter.requested_pause_step
         engine.listeners.add(NumericsReadings(engine, guard, self.numerics.monitor), self.numerics)
         engine.listeners.add(self.outputs, self.checkpointer, self.replays)
         shared = DetectorContext(

@@ -134,7 +134,6 @@ class Pauses:
             self._go_on(process, workers)
         elif NEXT_BOUNDARY < workers.word < step:
             self.tell(process, workers, not_before=step + 1)
-            self._go_on(process, workers, ignored=True)
         elif workers.word == step:
             if self.kind(workers) == "can not":
                 self.tell(process, workers, problem="its state is not protected")

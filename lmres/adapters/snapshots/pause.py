@@ -4,6 +4,9 @@ The agent writes its request to the progress page: a step number, ``NEXT_BOUNDAR
 checks the request in every step. A paused worker keeps marking progress so that it is not mistaken for hung. It
 continues when the request changes, or after a timeout in case the agent has died.
 
+A worker that has missed the requested step proposes the next one, and waits for the new request. If it trained on
+meanwhile, steps that are shorter than the agents' round trip would miss every new request too.
+
 In a rehearsal, the worker saves the requested step, trains for a few more steps, and only then reports the pause.
 """
 
@@ -38,7 +41,7 @@ class WorkerPause:
         self._reporter = reporter
         self._snapshot_timeout_s = snapshot_timeout_s
         self._ignored_request = 0
-        """The step of the last request that arrived too late or timed out."""
+        """The step of the last request that timed out."""
         self._rehearsal_saved_step = 0
         """In a rehearsal, the step that is saved."""
         self._rehearsal_pause_step = 0
@@ -70,6 +73,7 @@ class WorkerPause:
         """
         reporter = self._reporter
         has_reported = False
+        has_proposed = False
         last_progress_s = float("-inf")
         start_s = time.monotonic()
 
@@ -80,10 +84,10 @@ class WorkerPause:
             if is_rehearsal and step < self._rehearsal_pause_step:
                 return
 
-            if now_s >= start_s + self.timeout_s or (is_past and not is_rehearsal):
+            if now_s >= start_s + self.timeout_s:
                 self._ignored_request = requested_step
                 self._rehearsal_saved_step = 0
-                if is_past:
+                if is_past and is_rehearsal:
                     reporter.report_paused(step, not_before=step + 1)
                     return
                 if has_reported:
@@ -95,6 +99,9 @@ class WorkerPause:
             if is_rehearsal and not has_reported:
                 reporter.report_paused(requested_step)
                 has_reported = True
+            elif is_past and not is_rehearsal and not has_proposed:
+                reporter.report_paused(step, not_before=step + 1)
+                has_proposed = True
             elif requested_step == step and not has_reported:
                 start_s += device_waits.wait_for_device()
                 has_reported = self._try_save(step, save)

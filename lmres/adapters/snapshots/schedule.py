@@ -10,7 +10,6 @@ from collections.abc import Callable
 
 from lmres.adapters.runtime import device_waits
 from lmres.adapters.runtime.device_clock import DeviceClock
-from lmres.adapters.runtime.reporter import Reporter
 from lmres.adapters.runtime.step_hooks import cost
 from lmres.adapters.snapshots.destination import Urgency
 from lmres.adapters.snapshots.device_meter import DeviceMeter
@@ -351,26 +350,24 @@ class SnapshotSchedule:
 
 
 class StepTiming(StepListener):
-    """Times each step for the schedule, and wakes the listeners if the group or the agent wants something new.
+    """Times each step for the schedule, and wakes the listeners if the group wants something new.
 
     Args:
         engine: Has the listeners to wake.
         guard: Keeps errors away from the program.
-        reporter: Carries the agent's pause requests.
         schedule: Is told of each step.
     """
 
     is_always_due = True
 
-    def __init__(self, engine: StepEngine, guard: Guard, reporter: Reporter, schedule: SnapshotSchedule) -> None:
+    def __init__(self, engine: StepEngine, guard: Guard, schedule: SnapshotSchedule) -> None:
         self._engine = engine
         self._guard = guard
-        self._reporter = reporter
         self._schedule = schedule
 
     def on_step(self, step: int) -> None:
         try:
-            if self._schedule.on_step(step) or self._reporter.requested_pause_step():
+            if self._schedule.on_step(step):
                 self._engine.listeners.wake()
         except Exception as error:
             self._guard.handle_error(error)

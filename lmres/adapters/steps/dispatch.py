@@ -46,6 +46,9 @@ class Dispatcher:
         protection: Ends if no boundary can be captured, or if a listener fails to plan.
         boundaries: Decides at which boundaries the listeners may capture.
         on_step: Called with the step count after each new step.
+
+    Attributes:
+        requested_pause_step: Returns the step at which the agent wants a pause, or 0.
     """
 
     def __init__(
@@ -61,6 +64,7 @@ class Dispatcher:
         self._protection = protection
         self._boundaries = boundaries
         self._on_step = on_step
+        self.requested_pause_step: Callable[[], int] = int
 
     def on_boundary(self, optimizer_number: int, capture_point: CapturePoint | None) -> None:
         """Handle the boundary after an optimizer's step. Pass None if no program could resume from this point."""
@@ -104,6 +108,10 @@ class Dispatcher:
         if patches.setup_only_patches:
             patches.remove_setup_patches()
         self._on_step(position.steps)
+        # The agent writes its request, and then reads the step. In the opposite order here, one of the two sees the
+        # other's write. Otherwise this rank could pass the boundary at which the other ranks wait for it.
+        if self.requested_pause_step():
+            self._listeners.wake()
 
     def plan(self) -> None:
         """Ask the listeners when they are due next, and let those that are due now prepare the boundary."""

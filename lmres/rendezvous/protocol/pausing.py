@@ -5,8 +5,8 @@ the workers immediately would lose the current step, or more if snapshots are in
 a step to pause at, in two phases and without a leader:
 
 1. Each agent asks its workers to pause at their next step boundary, and *then* reads how many steps they have
-   completed. A worker can advance at most one more step before it sees the request. The agent publishes this step limit
-   as ``Paused.reach``.
+   completed. The agent publishes the next step as ``Paused.reach``. A worker that gets beyond this limit before it can
+   pause raises the limit, and waits.
 2. Once all agents have published their limits, the highest limit is a step at which every worker can still stop.
    Workers that paused earlier continue to that step. There, all workers take a snapshot and wait until the plan stops
    them.

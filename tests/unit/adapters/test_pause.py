@@ -6,6 +6,7 @@ from unittest import mock
 import pytest
 
 from lmres.adapters.snapshots.pause import MAX_PAUSE_S, NEXT_BOUNDARY, SNAPSHOTS_PER_PAUSE, CannotSave, WorkerPause
+from lmres.adapters.steps.engine import StepEngine
 from lmres.errors import VaultAway
 
 
@@ -133,10 +134,18 @@ def test_a_step_that_cannot_be_saved_is_reported_once() -> None:
     assert agent.told == [(7, 0, "not finite")]
 
 
-def test_a_request_for_a_past_step_is_reported_without_a_pause() -> None:
+def test_a_worker_that_has_missed_the_step_waits_for_the_next_request() -> None:
+    """The agents need longer to agree than a step takes, so a worker that trained on would miss that request too."""
+    agent = Agent((0, 7), (0.5, 10), (2, 0))
+    assert agent.boundary(9)
+    assert agent.told == [(9, 10, "")] and agent.passed_s == pytest.approx(0.5, abs=0.1)
+    assert agent.boundary(10) and agent.told[1:] == [(10, 0, "")]
+
+
+def test_a_missed_request_that_is_not_renewed_times_out() -> None:
     agent = Agent((0, 7))
     assert agent.boundary(9)
-    assert agent.told == [(9, 10, "")] and agent.passed_s < 0.1
+    assert agent.told == [(9, 10, "")] and agent.passed_s == pytest.approx(MAX_PAUSE_S, abs=0.1)
     assert not agent.boundary(10)
 
 
@@ -147,3 +156,15 @@ def test_a_worker_that_continues_by_itself_reports_it() -> None:
     let_go = Agent((0, 7), (1, 0))
     assert let_go.boundary(7)
     assert let_go.gone_on == []
+
+
+def test_a_request_that_is_written_before_the_step_is_published_is_seen_in_that_step() -> None:
+    """The agent still reads the step before, and so expects this rank to pause at the coming boundary."""
+    requests = []
+    engine = StepEngine(resume_step=0, on_step=requests.append, on_problem=pytest.fail)
+    engine.dispatcher.requested_pause_step = lambda: len(requests)
+    engine.start_training(0)
+    engine.listeners.follow(0, [])
+    assert engine.listeners.is_quiet
+    engine.dispatcher.on_step()
+    assert not engine.listeners.is_quiet
