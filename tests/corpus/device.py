@@ -64,7 +64,7 @@ class Reference:
             clean, control = self.clean.left.get(name), self.control.left.get(name)
             if all(isinstance(each, list) for each in (found, clean, control)):
                 denoised[name] = self._denoised_records(name, found)
-            elif all(isinstance(each, str) for each in (found, clean, control)) and clean != control:
+            elif all(isinstance(each, dict) for each in (found, clean, control)) and clean != control:
                 denoised[name] = clean
         return denoised
 

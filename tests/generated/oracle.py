@@ -1,38 +1,31 @@
 """Compare what a run has printed and written with a run without lmres and without the fault.
 
-Repeated steps may print their lines, and append their lines or rows, more than once. Everything else must be equal.
+The comparison is that of ``lmres rehearse``. Repeated steps may print their lines, and append their lines or rows, more
+than once. Everything else must be equal.
 """
 
 from __future__ import annotations
 
-import contextlib
-import gzip
-import hashlib
-import pickle
 import re
-import sqlite3
 import sys
-from collections import deque
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable
 from dataclasses import dataclass
 from pathlib import Path
 
-import numpy as np
-import torch
-
 from lmres.export.directory import CheckpointDirectory
 from lmres.export.steps import verify_step
+from lmres.rehearsal.contents import Content, read_content
+from lmres.rehearsal.files import compare_named
 from tests.generated.choices import STEPS
 
 SET_ASIDE = "lmres-set-aside"
 _DOCUMENTED = (SET_ASIDE, "lmres-torn")
 """The folders that lmres may leave among the program's files."""
-_APPENDED = (".log", ".jsonl", ".csv")
+_APPENDED = (".log", ".jsonl", ".csv", ".gz", ".db", "output of rank 0", "output of rank 1")
 _FIGURE = re.compile(r"^\[(\d+)\] .*$", re.MULTILINE)
 _SQLITE_FILES = ("-wal", "-shm")
 
-Contents = dict[str, str | list[str]]
-"""A description of each file, link and folder, or its lines if the program appends to it."""
+Contents = dict[str, Content]
 
 
 @dataclass(frozen=True)
@@ -51,7 +44,7 @@ def read_folder(folder: Path) -> Contents:
         name = path.relative_to(folder)
         is_ignored = set(name.parts) & set(_DOCUMENTED) or any(path.is_relative_to(run) for run in outdated)
         if not is_ignored and not path.name.endswith(_SQLITE_FILES):
-            contents[_comparable_name(str(name))] = _read(path)
+            contents[_comparable_name(str(name))] = read_content(path)
     return contents
 
 
@@ -59,103 +52,19 @@ def _comparable_name(name: str) -> str:
     return re.sub(r"^runs/[^/]+", "runs/NEWEST", name)
 
 
-def _read(path: Path) -> str | list[str]:
-    if path.is_symlink():
-        return f"a link to {path.readlink()}"
-    if path.is_dir():
-        return "a folder"
-    try:
-        if path.suffix in _APPENDED:
-            return path.read_text().splitlines(keepends=True)
-        if path.suffix == ".gz":
-            return gzip.decompress(path.read_bytes()).decode().splitlines(keepends=True)
-        if path.suffix == ".db":
-            with contextlib.closing(sqlite3.connect(path)) as database:
-                return [line for line in database.iterdump() if line != "COMMIT;"]
-        if (pickled := _unpickle(path)) is not None:  # equal objects can have different pickles
-            return f"an object with the digest {_digest(repr(_plain(pickled)).encode())}"
-    except Exception as error:  # each format has its own errors; the description differs from any readable file's
-        return f"unreadable: {error!r}"
-    data = path.read_bytes()
-    return repr(data) if len(data) < 100 else f"{len(data)} bytes with the digest {_digest(data)}"
-
-
-def _unpickle(path: Path) -> object:
-    """Return the object that a program has pickled into this file, or None for another kind of file."""
-    if path.suffix == ".pt":
-        return torch.load(path, weights_only=False)
-    if path.suffix == ".pkl":
-        return pickle.loads(path.read_bytes())
-    if path.suffix == ".npy" and (array := np.load(path, allow_pickle=True)).dtype == object:
-        return array.item()
-    return None
-
-
-def _digest(data: bytes) -> str:
-    return hashlib.sha256(data).hexdigest()[:12]
-
-
-def _plain(value: object) -> object:
-    if isinstance(value, int | float | str):
-        return value
-    if isinstance(value, bytes):  # a library's object, which needs its layer; the checkpoint has its value too
-        return "a pickle"
-    if isinstance(value, torch.Tensor):
-        return ("tensor", _plain(value.detach().numpy()))
-    if isinstance(value, np.ndarray):
-        return (str(value.dtype), value.shape, _digest(value.tobytes()))
-    if isinstance(value, Mapping):
-        return {key: _plain(value[key]) for key in sorted(value, key=str)}
-    if isinstance(value, list | tuple | deque):
-        return (type(value).__name__, [_plain(item) for item in value])
-    return value
-
-
-def _figures(log: str) -> dict[str, list[str]]:
-    """Return the lines that each rank has printed."""
+def _figures(log: str) -> dict[str, Content]:
+    """Return the lines that each rank has printed, as if they were files."""
     by_rank: dict[str, list[str]] = {}
     for line in _FIGURE.finditer(log):
-        by_rank.setdefault(line[1], []).append(line[0])
-    return by_rank
-
-
-def _compare_lines(expected: Sequence[str], found: Sequence[str]) -> str:
-    """Describe how two sequences of lines differ apart from repetitions, or return an empty string."""
-    wanted = dict.fromkeys(expected)
-    distinct = dict.fromkeys(found)
-    missing = [line for line in wanted if line not in distinct]
-    other = [line for line in distinct if line not in wanted]
-    problems = []
-    if missing:
-        problems.append(f"{len(missing)} of {len(wanted)} lines are missing, first {missing[0]!r}")
-    if other:
-        problems.append(f"{len(other)} lines are not in the clean run, first {other[0]!r}")
-    if not problems and list(distinct) != list(wanted):
-        problems.append("the lines are in another order")
-    return "; ".join(problems)
+        by_rank.setdefault(f"output of rank {line[1]}", []).append(line[0])
+    return dict(by_rank)
 
 
 def differences(clean: Observed, run: Observed) -> list[str]:
-    """Return how a finished run differs from the clean one."""
-    found = []
-    expected = _figures(clean.log)
-    printed = _figures(run.log)
-    for rank in sorted(expected.keys() | printed.keys()):
-        if problem := _compare_lines(expected.get(rank, []), printed.get(rank, [])):
-            found.append(f"output of rank {rank}: {problem}")
-    for name in sorted(clean.files.keys() | run.files.keys()):
-        wanted = clean.files.get(name)
-        present = run.files.get(name)
-        if present is None:
-            found.append(f"{name}: missing")
-        elif wanted is None:
-            found.append(f"{name}: not in the clean run")
-        elif isinstance(wanted, list) and isinstance(present, list):
-            if problem := _compare_lines(wanted, present):
-                found.append(f"{name}: {problem}")
-        elif wanted != present:
-            found.append(f"{name}: {present} instead of {wanted}")
-    return found
+    """Return how a finished run differs from the clean one. Unlike a rehearsal, this accepts no new file or line."""
+    expected, found = (_figures(each.log) | each.files for each in (clean, run))
+    findings = compare_named(expected, found)
+    return [str(each) for each in findings if each.kind != "repeated_lines" or not each.name.endswith(_APPENDED)]
 
 
 def saved_step(directories: Iterable[Path]) -> tuple[int, Path] | None:

@@ -46,7 +46,7 @@ from tests.generated.case import (
 )
 from tests.generated.choices import Origin, Program
 
-_BACKED_UP = re.compile(r"out\.old/(config\.json|source\.txt): not in the clean run")
+_BACKED_UP = re.compile(r"out\.old/(config\.json|source\.txt): a run without faults does not leave it")
 JOB_TIMEOUT_S = 150
 STRUCK = "own fault in the generations"
 _MODULES = {"python": [], "lmres": ["-m", "lmres.cli.main"], "torchrun": AGENT}

@@ -1,13 +1,8 @@
 """The oracle notices each planted difference, and accepts only what repeated steps may do."""
 
-import contextlib
-import gzip
-import pickle
 import shutil
-import sqlite3
 from pathlib import Path
 
-import numpy as np
 import pytest
 import torch
 
@@ -25,28 +20,12 @@ DONE = "[0] done after 2 steps: weights 0123"
 LOG = "\n".join([*LINES, DONE, ""])
 
 
-def execute(out, statement):
-    with contextlib.closing(sqlite3.connect(out / "metrics.db")) as database, database:
-        database.execute(statement)
-
-
-def relink(out, target):
-    (out / "best.pt").unlink()
-    (out / "best.pt").symlink_to(target)
-
-
 def outputs(folder, name="out"):
     out = folder / name
     (out / "empty").mkdir(parents=True)
     torch.save({"weight": torch.ones(3), "step": 2}, out / "model.pt")
-    (out / "best.pt").symlink_to("model.pt")
-    (out / "last.pkl").write_bytes(pickle.dumps({"weight": torch.ones(3)}))
-    np.save(out / "last.npy", {"weight": torch.ones(3)})
-    (out / "eval.json").write_text("{}")
+    (out / "eval.json").write_text("{}\n")
     (out / "train.log").write_text("a\nb\nc\n")
-    (out / "scores.log.gz").write_bytes(gzip.compress(b"a\nb\n"))
-    execute(out, "create table steps (step integer)")
-    execute(out, "insert into steps values (1), (2)")
     return out
 
 
@@ -61,22 +40,13 @@ def clean(tmp_path):
 
 
 PLANTED = {
-    "out/model.pt: an object": lambda out: torch.save({"weight": torch.ones(3) + 1e-7, "step": 2}, out / "model.pt"),
-    "out/model.pt: unreadable": lambda out: (out / "model.pt").write_bytes(b"PK"),
-    "out/last.pkl: an object": lambda out: (out / "last.pkl").write_bytes(pickle.dumps({"weight": torch.zeros(3)})),
-    "out/last.npy: an object": lambda out: np.save(out / "last.npy", {"weight": torch.zeros(3)}),
-    "out/eval.json: missing": lambda out: (out / "eval.json").unlink(),
-    "out/eval.json: b''": lambda out: (out / "eval.json").write_text(""),
-    "out/empty: missing": lambda out: (out / "empty").rmdir(),
-    "out/.more: not in the clean run": lambda out: (out / ".more").touch(),
-    "out/best.pt: a link to initial.pt": lambda out: relink(out, "initial.pt"),
-    "out/train.log: 1 of 3 lines are missing": lambda out: (out / "train.log").write_text("b\nc\n"),
-    "out/train.log: 1 lines are not": lambda out: (out / "train.log").write_text("a\nb\nbb\nc\n"),
-    "out/train.log: the lines are in another order": lambda out: (out / "train.log").write_text("a\nc\nb\n"),
-    "out/scores.log.gz: 1 of 2": lambda out: (out / "scores.log.gz").write_bytes(gzip.compress(b"b\n")),
-    "out/metrics.db: 1 of": lambda out: execute(out, "delete from steps where step = 1"),
-    "out/metrics.db: 1 lines are not": lambda out: execute(out, "insert into steps values (3)"),
+    "out/model.pt: `weight`": lambda out: torch.save({"weight": torch.ones(3) + 1e-7, "step": 2}, out / "model.pt"),
+    "out/eval.json: it repeats": lambda out: (out / "eval.json").write_text("{}\n{}\n"),
+    "out/empty: it is missing": lambda out: (out / "empty").rmdir(),
+    "out/train.log.before-restart-1: a run without": lambda out: (out / "train.log.before-restart-1").touch(),
+    "out/train.log: it has the additional line": lambda out: (out / "train.log").write_text("a\nb\nbb\nc\n"),
 }
+"""``tests/unit/rehearsal`` plants more. Most of these would pass a rehearsal, which does not know the program."""
 
 
 @pytest.mark.parametrize("expected", PLANTED)
@@ -106,7 +76,6 @@ def test_a_planted_difference_of_the_output_is_named(clean, log):
 def test_repeated_lines_and_the_messages_of_lmres_are_no_difference(tmp_path, clean):
     out = outputs(tmp_path / "work")
     (out / "train.log").write_text("a\nb\nb\nc\n")
-    execute(out, "insert into steps values (2)")
     (tmp_path / "work" / oracle.SET_ASIDE / "run").mkdir(parents=True)
     log = "\n".join([*LINES, "[lmres 12:00:00] recovered", LOG])
     assert oracle.differences(clean, observe(tmp_path / "work", log)) == []
@@ -119,7 +88,7 @@ def test_the_newest_of_numbered_folders_must_have_everything(tmp_path):
     assert oracle.differences(observe(tmp_path / "clean"), observe(tmp_path / "work")) == []
     (second / "eval.json").unlink()
     (found,) = oracle.differences(observe(tmp_path / "clean"), observe(tmp_path / "work"))
-    assert found.endswith("eval.json: missing")
+    assert found.endswith("eval.json: it is missing")
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,1 @@
+"""``lmres rehearse -- COMMAND``: run a training without faults and with them, and compare the runs."""
