@@ -65,6 +65,7 @@ class WorkerContext:
         on_step: Called with the number of each completed step.
         on_failure: Called with the reason if the resume fails. It must end the process.
         before_fault_exit: Called before the worker exits because of a numerical fault.
+        on_protect: Called when protection begins, before any listener that takes snapshots is added.
     """
 
     settings: ResumeSettings
@@ -75,6 +76,7 @@ class WorkerContext:
     on_step: Callable[[int], None]
     on_failure: Callable[[Failure], None]
     before_fault_exit: Callable[[], None]
+    on_protect: Callable[["Attachment", SnapshotSchedule], None] = lambda _attachment, _schedule: None
 
     def create_engine(self, engine_class: type[_Engine]) -> _Engine:
         return engine_class(
@@ -179,6 +181,7 @@ class Attachment(abc.ABC):
         )
         hashing = StepHashing(engine, guard, self.contents, self.hashes, self.verifier, destination)
 
+        self.context.on_protect(self, schedule)
         if settings.steps_made and not engine.declared.is_active:
             engine.listeners.add(self.start_step)
         engine.listeners.add(source, *listeners, collection, hashing, StepTiming(engine, guard, schedule))
@@ -268,6 +271,10 @@ class Attachment(abc.ABC):
         """Let a program that has restored its declared state work with a disk that has not returned to that step."""
         for old, new in self.outputs.replaced_folders.items():
             self.outputs.move_outputs(old, new, may_link=False, is_named=True)
+
+    def loader_positions(self) -> dict[int, int]:
+        """Return the number of batches that an unchanged program has taken from its loaders, by their lengths."""
+        return {}
 
     def stop_following(self) -> RestoredSnapshot | None:
         """Stop finding the program's steps, because it declares them. Return a snapshot that awaits its restore."""

@@ -10,7 +10,7 @@ import torch
 from lmres.adapters.attachment import Attachment, WorkerContext
 from lmres.adapters.declared.calls import DeclaredCalls
 from lmres.adapters.declared.metadata import DeclaredReader
-from lmres.adapters.loaders.passes import LoaderTracker
+from lmres.adapters.loaders.passes import LoaderTracker, get_loader_pass
 from lmres.adapters.steps.guard import Activity
 from lmres.adapters.steps.listeners import ForwardArguments
 from lmres.adapters.variables.scopes import scopes
@@ -110,6 +110,10 @@ class ProgramAttachment(Attachment):
     def prepare_repeated_steps(self) -> None:
         super().prepare_repeated_steps()
         repeated_file_ops.install(self.engine, is_on_new_host=bool(self.verifier.findings.host_change))
+
+    def loader_positions(self) -> dict[int, int]:
+        passes = filter(None, map(get_loader_pass, self.contents.passes))
+        return {loader_pass.length: loader_pass.delivered for loader_pass in passes}
 
     def stop_following(self) -> RestoredSnapshot | None:
         engine = self.engine

@@ -2,6 +2,7 @@
 
 import os
 from collections.abc import Callable
+from dataclasses import replace
 from pkgutil import resolve_name
 
 from lmres.adapters.attachment import Attachment, Failure, WorkerContext
@@ -10,6 +11,7 @@ from lmres.adapters.snapshots.own_checkpoints import WorkerCheckpoints
 from lmres.gemini.client.mapped import RestoredSnapshot
 from lmres.gemini.client.worker import WorkerVault
 from lmres.link.attachments import ATTACHMENTS
+from lmres.link.environment import REHEARSAL_VARIABLE
 from lmres.link.settings import ResumeSettings
 
 
@@ -64,6 +66,10 @@ def build(
         on_failure=fail,
         before_fault_exit=before_fault_exit,
     )
+    if rehearsal_folder := os.environ.get(REHEARSAL_VARIABLE):
+        from lmres.adapters.rehearsal.probe import Probe
+
+        context = replace(context, on_protect=Probe(rehearsal_folder).connect)
     attachment: Attachment = resolve_name(ATTACHMENTS[settings.resume])(context)
     if restored is not None:
         attachment.resume(restored)

@@ -74,6 +74,8 @@ class SnapshotSchedule:
         self.user_saves = ranks.SaveAnnouncer()
         self._follows_saves = not settings.is_of_replica and ranks.env_rank() != 0
         self.settings = settings
+        self.forced_steps = [step for step in (settings.differed_at_step, settings.trial_until_step) if step]
+        """The steps that need a snapshot: to compare replicas, to accept an update, or before a rehearsal's fault."""
         self.vault = vault
         self._replay_load = replay_load
         self.agreed: GroupSchedule | None = None
@@ -114,17 +116,13 @@ class SnapshotSchedule:
         """Return the first step from ``step`` on that needs a snapshot, unless the group's schedule changes."""
         if self.urgency(step) is not Urgency.NONE:
             return step
-        settings = self.settings
         extra_step = self.vault.agreed_steps.extra_step
-        planned_steps = (settings.differed_at_step or 0, settings.trial_until_step, self._step_after_withheld())
-        single_steps = (self.user_saves.step, extra_step, *planned_steps)
+        single_steps = (self.user_saves.step, extra_step, self._step_after_withheld(), *self.forced_steps)
         return min([self.tuner.next_due_step(step), *(single for single in single_steps if single > step)])
 
     def is_forced(self, step: int) -> bool:
-        """Return whether ``step`` requires a forced snapshot: to compare replicas, accept an update, or be kept."""
-        if step == self.settings.differed_at_step or 0 < step == self.settings.trial_until_step:
-            return True
-        return self.tuner.is_permanent(step)  # a multiple of ``keep_every``
+        """Return whether ``step`` requires a forced snapshot, as a multiple of ``keep_every`` does."""
+        return step in self.forced_steps or self.tuner.is_permanent(step)
 
     def is_withheld(self, step: int) -> bool:
         """Return whether an older snapshot must remain the newest: during the trial of an update, or near a failure."""

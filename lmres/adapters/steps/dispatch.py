@@ -26,6 +26,7 @@ class StepCallbacks:
         on_other_forward: Called for each outermost module call that is not a training forward, until this rank trains.
         on_evaluation_forward: Called for each such call between two steps. In quorum mode, it returns whether the call
             belongs to an evaluation.
+        on_inference: Called for each outermost module call without gradients, or in evaluation mode.
         before_update: Called before each update of the live program.
         after_update: Called at the very end of each update, unless the program declares its steps.
     """
@@ -33,6 +34,7 @@ class StepCallbacks:
     on_training_forward: Callable[[FrameType], None] | None = None
     on_other_forward: Callable[[torch.nn.Module, ForwardArguments], None] | None = None
     on_evaluation_forward: Callable[[torch.nn.Module], bool] | None = None
+    on_inference: Callable[[], None] | None = None
     before_update: Callable[[torch.optim.Optimizer | None], None] | None = None
     after_update: Callable[[], None] | None = None
 

@@ -164,6 +164,8 @@ class ForwardPatch:
         is_training = torch.is_grad_enabled() and (
             module.training or engine.step_state.eval_is_training or any(child.training for child in module.children())
         )
+        if not is_training and engine.callbacks.on_inference is not None:
+            engine.callbacks.on_inference()
         if is_training and not engine.is_passive and self._has_trainable(module):
             engine.on_forward(module, (args, kwargs))
         elif engine.callbacks.on_other_forward is not None and not cuda_graphs.is_recording():

@@ -38,12 +38,14 @@ class Protection:
         checkpointer: What adapters see of the checkpointer, or None if the worker is not protected.
         refusal_reason: If set, protection ends for this reason once the program is in the live phase.
         on_disabled: If set, the engine deactivates all patches at the next training forward, and calls this.
+        on_given_up: Also called with the reason when protection ends.
     """
 
     def __init__(self, engine: _Engine, on_problem: Callable[[str], None]) -> None:
         self.checkpointer: AddedStates | None = None
         self.refusal_reason: str | None = None
         self.on_disabled: Callable[[], None] | None = None
+        self.on_given_up: Callable[[str], None] = lambda _: None
         self._engine = engine
         self._on_problem = on_problem
 
@@ -79,6 +81,7 @@ class Protection:
             return
         self.end()
         self._on_problem(reason)
+        self.on_given_up(reason)
 
     def give_up_if_refused(self) -> None:
         if self.refusal_reason is not None and self.checkpointer is not None:
