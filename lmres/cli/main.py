@@ -48,7 +48,12 @@ COMMANDS = (
     Command("incidents", "incidents", "list the incidents of a run, and show the evidence, decision and timing of one"),
     Command("drain", "requests", "take a node out of service until it is readmitted"),
     Command("readmit", "requests", "allow a drained or quarantined node to be used again"),
-    Command("rehearse", "requests", "test the resume with a real restart of workers; exit 1 unless it is exact"),
+    Command(
+        "rehearse",
+        "rehearse",
+        "run a command without faults and with them, and exit 1 if the results differ; without a command, restart the"
+        " workers of a running job, and exit 1 unless the resume is exact",
+    ),
     Command("save", "requests", "write a checkpoint now, while training continues; exit 1 unless it is complete"),
     Command(
         "rollback",
@@ -155,7 +160,7 @@ def main(argv: Sequence[str] | None = None) -> int:
                 gc.freeze()  # No collection, not even the one at exit, has to scan the imported modules.
         arguments = parser.parse_args(argv)
         command: Command = arguments.command
-        if command.name == "run":  # A --json inside the wrapped command belongs to that command.
+        if command.name in ("run", "rehearse"):  # A --json inside the wrapped command belongs to that command.
             lmres_argv = argv[: len(argv) - len(arguments.wrapped_command)]
             output = CommandOutput(json="--json" in lmres_argv)
         exit_code: int = command.load().execute(arguments, output)

@@ -99,7 +99,7 @@ def configure(parser: argparse.ArgumentParser) -> None:
             metavar="SECONDS",
             default=900.0,
             type=parse_seconds,
-            help="how long to wait for the result (default: 900 s)",
+            help=f"how long to wait for the result{' or a step of COMMAND' * (name == 'rehearse')} (default: 900 s)",
         )
 
     parser.add_argument("--reason", metavar="TEXT", help="reason to record with the request")

@@ -45,6 +45,18 @@ def configure(parser: argparse.ArgumentParser) -> None:
         help="only report hangs, stragglers, corruption, health, NaN and spikes; still recover crashes and lost hosts",
     )
 
+    add_worker_options(parser)
+    parser.add_argument("--dry-run", action="store_true", help="print the torchrun command without running it")
+    parser.add_argument(
+        "wrapped_command",
+        metavar="-- COMMAND",
+        nargs=argparse.REMAINDER,
+        help="the training command, as you would run it without lmres",
+    )
+
+
+def add_worker_options(parser: argparse.ArgumentParser) -> None:
+    """Add the options for a command that is a worker instead of a launcher."""
     worker_options = parser.add_mutually_exclusive_group()
     worker_options.add_argument(
         "--nproc-per-node",
@@ -55,14 +67,6 @@ def configure(parser: argparse.ArgumentParser) -> None:
     )
     worker_options.add_argument(
         "--alone", action="store_true", help="run COMMAND as the only worker, without RANK in its environment"
-    )
-
-    parser.add_argument("--dry-run", action="store_true", help="print the torchrun command without running it")
-    parser.add_argument(
-        "wrapped_command",
-        metavar="-- COMMAND",
-        nargs=argparse.REMAINDER,
-        help="the training command, as you would run it without lmres",
     )
 
 

@@ -83,7 +83,7 @@ def choose_rendezvous(request: RunRequest, command: LaunchCommand, job: Job, vot
         command = replace(command, nodes=(1, 1))
 
     conf = _user_conf(request, command)
-    policy = load_policy(policy_file(_policy_path(conf)))
+    policy = load_policy(policy_file_of(request, command))
     checkpoint_dir = conf.get("checkpoints") or policy.checkpoint.durable.directory
     if checkpoint_dir:
         checkpoint_dir = resolve_directory(checkpoint_dir, what="the checkpoint directory")
@@ -183,6 +183,11 @@ def _store_conf(command: LaunchCommand, job: Job, size: GroupSize, endpoint: str
 
 def _policy_path(conf: Mapping[str, str]) -> str:
     return next(conf[key] for key in _POLICY_KEYS if key in conf)
+
+
+def policy_file_of(request: RunRequest, command: LaunchCommand) -> str | None:
+    """Return the policy file that a launch would use, or None for the default policy."""
+    return policy_file(_policy_path(_user_conf(request, command)))
 
 
 def _describe_secret(rendezvous: RendezvousChoice) -> str:

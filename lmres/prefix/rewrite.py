@@ -11,12 +11,13 @@ import shlex
 import sys
 from collections.abc import Iterator, Sequence
 from dataclasses import asdict, replace
+from pathlib import Path
 
 from torch.distributed.elastic.multiprocessing import SignalException
 from torch.distributed.launcher.api import LaunchConfig
 
 from lmres.errors import ConfigError, LmresError, exit_code_for_signal
-from lmres.link.environment import COMMAND_ID_VARIABLE, PTH_VARIABLE, RUN_VARIABLE, hide_bootstrap
+from lmres.link.environment import COMMAND_ID_VARIABLE, PTH_VARIABLE, REHEARSAL_VARIABLE, RUN_VARIABLE, hide_bootstrap
 from lmres.policy.messages import format_value
 from lmres.policy.values import parse_number
 from lmres.prefix import choice, roll_call
@@ -110,7 +111,13 @@ def _prepare(
         is_first: Whether the wrapped command has launched no training before.
     """
     command = read_command(request, config, program, find_torchrun_args(), sys.argv[1:])
-    job = choice.effective_job(detect_job(os.environ), command)
+    if rehearsal_folder := os.environ.get(REHEARSAL_VARIABLE):
+        from lmres.prefix.rehearsal import isolate
+
+        request, command = isolate(request, command, Path(rehearsal_folder))
+        job = Job()
+    else:
+        job = choice.effective_job(detect_job(os.environ), command)
     if _needs_roll_call(request, command, job) and not _all_hosts_run_same_command(
         request, command, job, config.nproc_per_node
     ):

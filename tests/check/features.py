@@ -87,6 +87,7 @@ FEATURES = {
         */autoresume/attempts */autoresume/passive_ranks */autoresume/library_objects */autoresume/moved_data
         generated/*""",
     ),
+    "rehearsal": Feature("lmres rehearse with a command, and its comparison of two runs", "unit/rehearsal/*"),
     "corpus": Feature("every program of the corpus, each with a failure, also on the simulated GPU", "corpus/*"),
     "resizing": Feature(
         "shrinking, growing, and continuing on another number of ranks",

@@ -59,6 +59,8 @@ READ_BY_IMPORTS = ("PYTHON", "PYTORCH", "TORCH", "OMP_", "KMP_", "MKL_", "OPENBL
 IN_NETWORK = ["ip", "netns", "exec"]
 HELPERS: set[int] = set()
 """The pids of the helpers. They outlive the test that starts them."""
+MOUNTS_VARIABLE = "TEST_MOUNTS_OF"
+"""A forked program enters the mount namespace of the process with this pid."""
 _CLONE_NEWNET = 0x4000_0000
 _MAX_BYTES = 1 << 20
 _START_S = 300.0  # the first start waits for the imports of a framework, which take minutes on a busy host
@@ -171,6 +173,15 @@ def enter_network(network: str) -> None:
             raise OSError(ctypes.get_errno(), f"no access to the network namespace {network}")
 
 
+def enter_mounts(pid: str) -> None:
+    libc = ctypes.CDLL(None, use_errno=True)
+    for kind in ("user", "mnt"):
+        if not Path(f"/proc/{pid}/ns/{kind}").samefile(f"/proc/self/ns/{kind}"):
+            with open(f"/proc/{pid}/ns/{kind}") as file:
+                if libc.setns(file.fileno(), 0):
+                    raise OSError(ctypes.get_errno(), f"no access to the namespaces of the process {pid}")
+
+
 def serve(number: int) -> CodeType | str:
     """Fork a process for each request, as long as the socket with this number is open. Returns only in these processes
     and in the workers of agents, with the program to run."""
@@ -203,6 +214,8 @@ def serve(number: int) -> CodeType | str:
     arguments, env, folder, network = json.loads(request)
     if network:
         enter_network(network)
+    if MOUNTS_VARIABLE in env:
+        enter_mounts(env.pop(MOUNTS_VARIABLE))
     if folder:
         os.chdir(folder)
     os.environ.clear()
