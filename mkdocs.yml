@@ -53,6 +53,7 @@ nav:
       - guides/update.md
   - Operation:
       - launch.md
+      - rehearse.md
       - doctor.md
       - sizing.md
       - drill.md

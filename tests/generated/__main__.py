@@ -19,6 +19,8 @@ from typing import Any
 
 from tests.generated import case as restart_case
 from tests.generated import choices as restart_choices
+from tests.generated import rehearsal
+from tests.generated.choices import Origin
 from tests.generated.quorum import case as quorum_case
 from tests.generated.quorum import choices as quorum_choices
 from tests.generated.quorum import runner as quorum_runner
@@ -33,7 +35,7 @@ Program = restart_choices.Program | quorum_choices.Program
 
 @dataclass(frozen=True)
 class Mode:
-    """The functions for the programs of one value of the policy's ``mode``."""
+    """The functions for the programs of one value of the policy's ``mode``, or for rehearsals."""
 
     draw: Callable[[int, Mapping[str, str]], Program]
     write_case: Callable[[Any, Path], None]
@@ -43,6 +45,7 @@ class Mode:
 
 RESTART = Mode(restart_choices.draw, restart_case.write_case, restart_case.describe, Runner.run)
 QUORUM = Mode(quorum_choices.draw, quorum_case.write_case, quorum_case.describe, quorum_runner.run)
+REHEARSAL = Mode(rehearsal.draw, rehearsal.write_case, rehearsal.describe, rehearsal.run)
 
 
 def parse_seeds(text: str) -> list[int]:
@@ -59,6 +62,7 @@ def parse_arguments(argv: Sequence[str] | None) -> tuple[argparse.Namespace, lis
     parser.add_argument(
         "--quorum", dest="mode", action="store_const", const=QUORUM, default=RESTART, help="programs in quorum mode"
     )
+    parser.add_argument("--rehearse", dest="mode", action="store_const", const=REHEARSAL, help="run lmres rehearse")
     parser.add_argument("--jobs", type=int, default=3, help="programs that run at the same time (default: 3)")
     parser.add_argument("--results", type=Path, help="append the results to this file, and skip those that it has")
     parser.add_argument("--minutes", type=float, default=float("inf"), help="start no program after this time")
@@ -101,7 +105,7 @@ def summary(results: Sequence[Result], *, by_choice: bool) -> str:
 
 
 def count_kinds(results: Sequence[Result]) -> str:
-    """Return how many programs in quorum mode had each kind of problem, and each kind of outage."""
+    """Return how many programs had each kind of problem, and each kind of outage or fault."""
     problems = Counter(detail.partition(":")[0] for result in results for detail in result.details)
     outages = Counter(re.sub(r"\d+", "N", text) for result in results for text in result.resumes)
     return "\n".join(f"{count:5}  {kind}" for kind, count in (*sorted(outages.items()), *problems.most_common()))
@@ -139,7 +143,9 @@ def new_case(folder: Path, program: Program) -> Path:
 def run_programs(programs: Sequence[Program], arguments: argparse.Namespace, temporary: Path) -> list[Result]:
     deadline = time.monotonic() + 60 * arguments.minutes
     os.environ["TMPDIR"] = str(temporary)  # torchrun leaves folders there
-    runner = Runner(IMPORTED, {each.origin for each in programs}) if arguments.mode is RESTART else Runner(IMPORTED)
+    runner = (
+        Runner(IMPORTED) if arguments.mode is QUORUM else Runner(IMPORTED, {Origin(), *(p.origin for p in programs)})
+    )
 
     def run(program: Program) -> Result | None:
         if time.monotonic() > deadline:
@@ -184,7 +190,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     has_failed = any(result.outcome in FAILURES for result in results)
     if has_failed and len(programs) == 1:
         print_programs(arguments.mode, programs, arguments.keep or Path(tempfile.gettempdir()))
-    print(count_kinds(results) if arguments.mode is QUORUM else count_coverage(results))
+    print(count_coverage(results) if arguments.mode is RESTART else count_kinds(results))
     print(summary(results, by_choice=arguments.by_choice))
     if len(results) < len(programs):
         print(f"{len(programs) - len(results)} programs have not run; repeat the command with --results to continue")
