@@ -292,7 +292,9 @@ class Sandbox:
             in_use = set(map(_absolute, places.written_files()))
         else:
             in_use = set()
-        removed = [Path(name) for name in self._new_files if name not in in_use and not os.path.isdir(name)]  # noqa: PTH112
+        # A file is noted before its creation, which may fail. On a read-only file system, its deletion then fails too.
+        created = (name for name in self._new_files if os.path.lexists(name) and not os.path.isdir(name))  # noqa: PTH112
+        removed = [Path(name) for name in created if name not in in_use]
         for path in removed:
             path.unlink(missing_ok=True)
 

@@ -87,6 +87,15 @@ def test_reading_and_new_files_and_caches_are_free(tmp_path: Path) -> None:
     assert files(tmp_path) == OLD | {"new/b": "a", ".triton/kernel": "new"}
 
 
+def test_a_file_that_could_not_be_created_is_not_deleted(tmp_path: Path) -> None:
+    """Its deletion would fail too, here for its name, and elsewhere on a read-only file system."""
+    head = """
+        try: os.open('n' * 300, os.O_CREAT | os.O_WRONLY)
+        except OSError: pass
+    """
+    assert run(tmp_path, head) == []
+
+
 def test_a_checkpoint_in_a_cache_is_neither_replaced_nor_removed(tmp_path: Path) -> None:
     set_up = "import torch; os.mkdir('.cache'); pathlib.Path('.cache/last.pt').write_text('old')"
     assert run(tmp_path, "torch.save(1, '.cache/last.pt')", set_up=set_up) == []
