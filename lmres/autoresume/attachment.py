@@ -148,6 +148,7 @@ class ProgramAttachment(Attachment):
         """Handle a module call that is not a training forward, on a rank that may be passive."""
         if self.context.settings.steps_made:
             self.start_step.on_other_forward()
+        self._source.on_other_forward()
         self._source.alignment.on_call(module, arguments)
 
     def _end_training(self) -> bool:

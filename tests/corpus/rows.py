@@ -175,6 +175,7 @@ FAILING = [
     *own("failing", "only_iterator.py", ", shuffled wrapped, stream, renewed"),
     *own("failing", "only_iterator.py", "stateful shuffled, stateful local, stateful stream", python="frameworks",
         imports=("torchdata.stateful_dataloader",), kills=()),
+    *own("failing", "first_rollout.py"),
     *own("failing", "working_file.py", refuses_leftovers=True),
     *own("failing", "shared_epoch.py", edge=24),
     *own("failing", "table_as_sharded_tensor.py", ranks=2),

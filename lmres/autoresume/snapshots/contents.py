@@ -131,8 +131,13 @@ class ProgramContents(StateContents):
         self._expected_folders: list[str] = []
         self._previous_candidates: Mapping[int, torch.Tensor] = {}
 
-    def take_baseline(self, frame: FrameType) -> WalkResult:
-        """Record the baseline object graph and ``setup_metadata`` at the end of setup, and return the baseline walk."""
+    def take_baseline(self, frame: FrameType, changed: Sequence[object] = ()) -> WalkResult:
+        """Record the baseline object graph and ``setup_metadata`` at the end of setup, and return the baseline walk.
+
+        Args:
+            frame: The program's innermost frame.
+            changed: Objects that the loop has already changed, so that every snapshot must store them.
+        """
         self.paths.finish()
         self.inputs.stop()
         end_setup()
@@ -150,6 +155,8 @@ class ProgramContents(StateContents):
         self.baseline.full_checks.watch(sampled_objects(walked))
         for other in self._baselines_by_depth.values():
             other.full_checks = self.baseline.full_checks
+        for baseline, obj in itertools.product([self.baseline, *self._baselines_by_depth.values()], changed):
+            baseline.mark_changed(obj)
         self.loaded_globals += self.packages.find_changes()
         self.packages.watch(scopes(frame))
         self.handovers.watch(walked.objects)

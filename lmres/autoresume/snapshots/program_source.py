@@ -1,5 +1,6 @@
 """Supply the snapshots of an unchanged program: at its loop head, and with its variables."""
 
+import sys
 from collections.abc import Callable, Mapping, Sequence
 from types import FrameType
 
@@ -18,6 +19,7 @@ from lmres.autoresume.program.engine import ProgramEngine
 from lmres.autoresume.program.outputs import places
 from lmres.autoresume.snapshots.background import BackgroundWork
 from lmres.autoresume.snapshots.contents import ProgramContents
+from lmres.autoresume.snapshots.early_writes import EarlyWrites
 from lmres.autoresume.snapshots.identity import describe_setup
 from lmres.autoresume.snapshots.passive_ranks import StepAlignment
 from lmres.autoresume.snapshots.signal_changes import SignalChangeTracker
@@ -51,6 +53,7 @@ class ProgramSource(SnapshotSource):
         self._contents = contents
         self._hashes = hashes
         self._handlers = handlers
+        self._early_writes = EarlyWrites(engine.loops)
 
     def prepare_capture(self) -> None:
         self._contents.sources.prepare_capture()
@@ -79,6 +82,11 @@ class ProgramSource(SnapshotSource):
         if is_in_loop:
             self._end_setup_once(frame)
 
+    def on_other_forward(self) -> None:
+        engine = self._engine
+        if engine.is_protected and engine.resumer is None and not self._contents.setup_metadata:
+            self._guard.run(lambda: self._early_writes.on_other_forward(sys._getframe()))
+
     def after_recording(self) -> None:
         self._contents.graph_memory.has_new_recording = True
 
@@ -91,7 +99,7 @@ class ProgramSource(SnapshotSource):
 
     def _end_setup(self, frame: FrameType) -> None:
         """Record the baseline, the training identity and the start of the loop at the end of setup."""
-        self._contents.take_baseline(frame)
+        self._contents.take_baseline(frame, changed=self._early_writes.pop_changed(frame))
         if self._engine.notes.identity is None:
             self._engine.notes.identity = describe_setup(self._engine.objects, self._contents.inputs)
         places.record_loop_start(self._engine)
