@@ -185,11 +185,15 @@ def _describe_outcome(fault: FaultResult, report: Report) -> str:
 def _conclusions(report: Report) -> list[str]:
     verdicts = {
         "same": "passed: after these faults, the program ends exactly as it does without them",
-        "within_noise": "passed, but not exactly: two runs without a fault differ too, and by as much",
+        "within_noise": "passed, but not exactly: two runs without a fault differ about as much",
         "different": "FAILED: after a fault, the program does not continue as it does without one",
         "stopped": "FAILED: a fault ends this job",
         "not_checked": "FAILED: the program took another course in its second run, and reached none of the faults",
     }
+    if not report.noise:
+        verdicts["within_noise"] = (
+            "passed: every step is the same, but some files vary even between runs without a fault"
+        )
     paragraphs = [verdicts[report.verdict]]
     if report.difference:
         paragraphs.append(f"in step {report.first_different_step}: {report.difference}")

@@ -66,7 +66,7 @@ def _read_archive(archive: zipfile.ZipFile) -> Content:
         folder = members[0].filename.removesuffix("data.pkl")
         return pickles.read_items(archive.open(members[0]), lambda key: archive.read(f"{folder}data/{key}"))
 
-    items = {}
+    items: dict[str, str] = {}
     for member in members:
         content = _read_stream(archive.open(member))
         parts = content if isinstance(content, dict) else {"": pickles.describe(content)}

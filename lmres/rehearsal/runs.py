@@ -84,8 +84,10 @@ class Run:
     problem: str = ""
 
     def log_tail(self) -> str:
-        lines = self.log.read_text(errors="replace").splitlines()[-SHOWN_LOG_LINES:]
-        return "\n".join([f"The end of {self.log}:", *(f"  {line}" for line in lines)])
+        """Return the program's last lines, without the summary that torchrun prints after a fault."""
+        output, *_ = self.log.read_text(errors="replace").partition("] fault in the run")
+        lines = [line for line in output.splitlines() if not line.startswith("[lmres ")][-SHOWN_LOG_LINES:]
+        return "\n".join([f"From {self.log}:", *(f"  {line}" for line in lines)])
 
 
 class _Jobs(Cluster):

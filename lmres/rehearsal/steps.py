@@ -72,7 +72,7 @@ def _reading(step: Step, name: str) -> Reading:
 def first_difference(references: Sequence[Trace], found: Trace, *, has_finished: bool) -> StepDifference | None:
     """Return the first step that differs beyond the noise. A run that has not finished may lack its last steps."""
     noisy = noisy_quantities(references)
-    differences = []
+    differences: list[StepDifference] = []
     for rank in references[0].ranks:
         expected = [reference.steps(rank) for reference in references]
         steps = found.steps(rank)
