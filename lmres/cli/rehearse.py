@@ -9,6 +9,7 @@ import os
 import re
 import sys
 import tempfile
+import time
 from dataclasses import asdict
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -98,8 +99,10 @@ def _rehearse(arguments: argparse.Namespace, command: list[str]) -> Report:
     from lmres.rehearsal.trial import rehearse
     from lmres.rehearsal.workspace import Workspace
 
+    began_s = time.monotonic()
+
     def say(line: str) -> None:
-        print(f"lmres rehearse: {sanitize(line)}", file=sys.stderr, flush=True)
+        print(f"lmres rehearse [{time.monotonic() - began_s:.0f} s] {sanitize(line)}", file=sys.stderr, flush=True)
 
     request = Request(
         command=command,
@@ -171,7 +174,7 @@ def _describe_outcome(fault: FaultResult, report: Report) -> str:
         case "same" if has_same_files:
             return "same batches, weights and files" + ", apart from their noise" * bool(report.noisy_files)
         case "same":
-            return "same batches and weights until the next fault"
+            return f"same batches and weights from step {fault.resumed_from} to the next fault"
         case "within_noise":
             return "within the noise" if "batch" in report.noise else "same batches; weights within the noise"
         case "different":
@@ -196,13 +199,15 @@ def _conclusions(report: Report) -> list[str]:
         )
     paragraphs = [verdicts[report.verdict]]
     if report.difference:
-        paragraphs.append(f"in step {report.first_different_step}: {report.difference}")
+        resumes = [fault.resumed_from for fault in report.faults if fault.outcome == "different"]
+        after = "".join(f", after the resume from step {step}" for step in resumes)
+        paragraphs.append(f"in step {report.first_different_step}{after}: {report.difference}")
     if report.variables:
         paragraphs.append(f"variables that differ: {'; '.join(report.variables)}")
-    if report.stopped:
-        paragraphs.append(f"the run with faults did not finish, because {report.stopped}")
     if report.fix:
         paragraphs.append(f"fix: {report.fix}")
+    if report.stopped:
+        paragraphs.append(f"the run with faults did not finish, because {report.stopped}")
     if report.noise:
         paragraphs.append(
             f"noise: {', '.join(report.noise)}. A small loss of state can hide in it; fixed seeds and deterministic"

@@ -50,9 +50,9 @@ def plan_faults(reference: Trace) -> FaultPlan:
         if free := [each for each in free if each.step >= first]:
             faults.append(min(free, key=lambda fault: abs(fault.step - target)))
         elif candidates:
-            not_reached.append(f"{PLACES[kind]}, for which no step was left beside the other faults")
+            not_reached.append(f"{PLACES[kind]} (no step was left beside the other faults)")
         else:
-            not_reached.append(PLACES[kind])
+            not_reached.append(f"{PLACES[kind]} (the reference run had none to interrupt)")
 
     ends = reference.epoch_ends()
     saves = reference.own_checkpoints()

@@ -19,6 +19,11 @@ _DESCRIPTIONS = {
     "own_checkpoint": "killed after its checkpoint at {}",
     "preemption": "preempted at step {}, second job",
 }
+_DIFFERENT_TENSORS = {
+    "batch": "the batch that the model gets differs",
+    "weights": "the weights differ",
+    "optimizer state": "the optimizer state differs",
+}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -88,14 +93,17 @@ def build_report(trial: Trial, logs: str) -> Report:
         faults=faults,
         first_different_step=comparison.step.step if comparison.step else None,
         difference=_describe_difference(trial),
-        variables=[f"`{each.name}` is {each.value}, and was {each.expected}" for each in variables],
+        variables=[f"`{each.name}` is {each.value}, and was {each.expected} without faults" for each in variables],
         different_files={finding.name: finding.detail for finding in comparison.failed_files},
-        stopped=trial.faulty.problem,
+        stopped=trial.faulty.problem.partition("; ")[0],  # the rest is advice for a real job, and stays in the log
         fix=_fix(variables, is_declared=reference.is_declared) if comparison.differs else "",
         noise=comparison.noisy,
         noisy_files=noisy_files,
         files_from_restarts=[finding.name for finding in comparison.files if finding.kind == "from_restart"],
-        not_reached=[*trial.plan.not_reached, *(f"{PLACES[each.kind]} at step {each.step}" for each in missed)],
+        not_reached=[
+            *trial.plan.not_reached,
+            *(f"{PLACES[each.kind]} (the run did not get to step {each.step})" for each in missed),
+        ],
         runs=len(trial.references) + 1,
         logs=logs,
     )
@@ -141,7 +149,7 @@ def _describe_difference(trial: Trial) -> str:
     elif difference.quantity in ("loss", "learning rate"):
         text = f"the {difference.quantity} is {difference.found}, and was {difference.expected}"
     else:
-        text = f"the {difference.quantity} {'differ' if difference.quantity == 'weights' else 'differs'}"
+        text = _DIFFERENT_TENSORS[difference.quantity]
     return f"{text} (rank {difference.rank})" if len(trial.faulty.trace.ranks) > 1 else text
 
 

@@ -126,7 +126,8 @@ class Runner:
         launch = [sys.executable, "-m", "lmres.cli.main", "run", *options, "--"]
         command = workspace.confine([*launch, *workspace.substitute(self._request.command)])
 
-        self._say(f"{name}: starting")
+        is_control = any(fault.action == "sleep" for fault in script.faults)
+        self._say(f"{name}: starting" + ", to see whether runs without faults differ too" * is_control)
         with _Jobs(folder, env=env, program=self._request.command, own_tmp=False) as jobs:
             (folder / rehearsal.SCRIPT_FILE).write_bytes(msgspec.json.encode(script))
             watch = _Watch(Run(name, folder), folder, script, self._request.timeout_s, self._say)
@@ -216,17 +217,15 @@ class _Watch:
         if blind is not None and (has_ended or time.time() > blind.time_s + EVENT_DELAY_S):
             self._blind = None
             plans = (event for event in reversed(self.run.events) if event["event"] == "plan_committed")
-            if next(plans)["to_generation"] <= blind.generation:
+            if next((plan["to_generation"] for plan in plans), 0) <= blind.generation:
                 self.run.problem = f"lmres cannot protect it: {blind.reason}"
 
     def _problem_of_exit(self, exit_code: int) -> str:
         if not exit_code:
             return ""
         if exit_code == ExitCode.BAD_CONFIGURATION and not self.run.events:
-            refusals = (
-                line for line in self.run.log.read_text(errors="replace").splitlines() if line.startswith("lmres: ")
-            )
-            raise ConfigError(next(refusals, self.run.log_tail()).removeprefix("lmres: "))
+            _, found, refusal = f"\n{self.run.log.read_text(errors='replace')}".rpartition("\nlmres: ")
+            raise ConfigError(refusal.strip() if found else self.run.log_tail())
         endings = [event for event in self.run.events if event["event"] == "run_finished"]
         if endings and endings[-1]["outcome"] == "failed":
             return f"it ended with exit code {exit_code}: {endings[-1]['reason']}"

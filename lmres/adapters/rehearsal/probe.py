@@ -70,7 +70,7 @@ class Probe(StepListener):
         self._start_step = None
         if self._run_id == self._script.run_id:
             schedule.forced_steps += self._script.snapshot_steps
-        generation = attachment.context.settings.generation
+        generation = int(os.environ["LMRES_GENERATION"])
         engine.listeners.add(self)
         engine.callbacks.on_inference = self._on_inference
         engine.protection.on_given_up = lambda reason: self._write(

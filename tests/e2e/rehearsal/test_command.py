@@ -138,7 +138,7 @@ def test_steps_end_an_endless_program_and_the_result_says_what_was_not_reached(u
     result = user.result(*ALONE, "--epochs=1000000", *form, code=0, options=["--steps=11"], prefix=UNPRIVILEGED)
     assert (result["verdict"], result["steps"]) == ("same", 11)
     assert {fault["kind"] for fault in result["faults"]} == {"in_epoch", "preemption"}
-    assert sorted(result["not_reached"]) == ["a checkpoint of the program", "an epoch's end", "an evaluation"]
+    assert len(result["not_reached"]) == 3 and mentions(str(result["not_reached"]), "checkpoint", "epoch", "evaluation")
 
 
 @pytest.mark.parametrize(

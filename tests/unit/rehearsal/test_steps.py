@@ -46,7 +46,10 @@ def test_each_kind_of_fault_gets_its_own_place():
 def test_a_place_that_the_run_lacks_or_that_is_taken_is_named():
     plan = plan_faults(trace(process(1, 19), interludes([10], 0, has_saved=True)))
     assert {fault.kind for fault in plan.faults} == {"in_epoch", "own_checkpoint", "preemption"}
-    assert plan.not_reached == ["an evaluation", "an epoch's end, for which no step was left beside the other faults"]
+    assert plan.not_reached == [
+        "an evaluation (the reference run had none to interrupt)",
+        "an epoch's end (no step was left beside the other faults)",
+    ]
 
 
 def test_only_the_last_execution_of_a_step_counts():
