@@ -50,6 +50,8 @@ def compare_files(references: Sequence[Files], found: Files, from_restarts: Coll
             trained = [path for path in match.found if path not in new] or match.found
             expected = [_join(files, paths) for files, paths in zip(references, match.references, strict=True)]
             findings += compare_contents(match.name, expected, _join(found, trained), is_joined=len(trained) > 1)
+            if any(paths != match.references[0] for paths in match.references):
+                findings.append(FileFinding(match.name, "noisy", "its name varies"))
         else:
             findings += _compare_presence(match, new)
     return findings

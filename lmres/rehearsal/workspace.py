@@ -5,7 +5,6 @@ FOLDER/layers/     what the present run has written (see ``mounts``)
 FOLDER/folder/     what it has written to ``{folder}``
 """
 
-import filecmp
 import os
 import re
 import shutil
@@ -20,6 +19,7 @@ from pathlib import Path
 from lmres.errors import ConfigError
 from lmres.rehearsal import mounts
 from lmres.rehearsal.contents import Content, read_content
+from lmres.rehearsal.layers import Change, changes_in
 
 PLACEHOLDER = "{folder}"
 MOUNT_TIMEOUT_S = 60
@@ -110,29 +110,23 @@ class Workspace:
         for original, path in self._changes():
             name = self._shown_name(original)
             if _is_result(original) and not any(fnmatch(name, each) or fnmatch(name, f"{each}/*") for each in ignored):
-                status = path.lstat()
-                if stat.S_ISCHR(status.st_mode):  # an overlay's mark for a deleted file
-                    outputs[name] = Output({"": "deleted"}, status.st_mtime)
-                elif path.is_symlink() or (path.is_file() and not _is_copy(path, original)):
-                    outputs[name] = Output(read_content(path), status.st_mtime)
+                if path is None:
+                    outputs[name] = Output({"": "deleted"}, 0.0)
+                else:
+                    outputs[name] = Output(read_content(path), path.lstat().st_mtime)
         return dict(sorted(outputs.items(), key=lambda item: item[1].modified_s))
 
-    def _changes(self) -> Iterator[tuple[Path, Path]]:
-        """Yield the path under which the program saw each changed file, and the path that it really has."""
-        for target, layer in (*mounts.layers_in(self._layers), (self._own_folder, self._own_folder)):
-            for parent, folders, files in os.walk(layer):
-                for path in (Path(parent, name) for name in (*folders, *files)):
-                    yield target / path.relative_to(layer), path
+    def _changes(self) -> Iterator[Change]:
+        for target, layer in mounts.layers_in(self._layers):
+            yield from changes_in(layer, target)
+        for path in self._own_folder.rglob("*"):
+            if path.is_symlink() or path.is_file():
+                yield path, path
 
     def _shown_name(self, path: Path) -> str:
         if path.is_relative_to(self._own_folder):
             return f"{PLACEHOLDER}/{path.relative_to(self._own_folder)}"
         return str(path.relative_to(Path.cwd()) if path.is_relative_to(Path.cwd()) else path)
-
-
-def _is_copy(path: Path, original: Path) -> bool:
-    """Return whether an overlay has copied a file although the program has not changed its contents."""
-    return path != original and original.is_file() and filecmp.cmp(path, original, shallow=False)
 
 
 def _is_result(path: Path) -> bool:

@@ -13,6 +13,8 @@ from pathlib import Path
 import psutil
 import pytest
 
+from lmres.rehearsal.layers import changes_in
+from lmres.rehearsal.mounts import layers_in
 from tests.e2e.kit.cluster import wait_until
 from tests.e2e.kit.rehearsing import forked_torchrun
 from tests.support.messages import mentions
@@ -240,6 +242,23 @@ def test_without_overlays_each_run_needs_its_own_folder(user):
     assert mentions(message, "would change your files", "{folder}")
     command = (*ALONE, "--out={folder}", "--hidden=c", "--acts=log")
     assert list(user.result(*command, code=1, prefix=WITHOUT_NAMESPACES)["different_files"]) == ["{folder}/train.log"]
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
+def test_the_changes_of_a_run_are_those_that_it_sees(tmp_path):
+    for name in ("moved/a", "moved/deep/b", "moved/gone", "cleared/c", "cleared/same", "touched", "deleted"):
+        (tmp_path / "real" / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / "real" / name).write_text(name)
+    script = """cd real; mv moved new; rm new/gone deleted; touch touched; ln -s a new/link
+        rm -r cleared; mkdir cleared; printf cleared/same > cleared/same"""
+    (tmp_path / "layers").mkdir()
+    command = [sys.executable, "-m", "lmres.rehearsal.mounts", "layers", "--", "/bin/sh", "-ec", script]
+    subprocess.run(command, cwd=tmp_path, check=True, timeout=TIMEOUT_S)
+    changes = (change for target, layer in layers_in(tmp_path / "layers") for change in changes_in(layer, target))
+    assert {str(seen.relative_to(tmp_path / "real")): path is not None for seen, path in changes} == {
+        **dict.fromkeys(("new/a", "new/deep/b", "new/link"), True),
+        **dict.fromkeys(("moved", "deleted", "cleared/c"), False),
+    }
 
 
 def test_trackers_are_offline_and_a_dataset_is_not_copied(user):

@@ -90,8 +90,10 @@ def test_reading_and_new_files_and_caches_are_free(tmp_path: Path) -> None:
 def test_a_file_that_could_not_be_created_is_not_deleted(tmp_path: Path) -> None:
     """Its deletion would fail too, here for its name, and elsewhere on a read-only file system."""
     head = """
+        way.sandbox.begin_warmup()
         try: os.open('n' * 300, os.O_CREAT | os.O_WRONLY)
         except OSError: pass
+        way.sandbox.end_warmup()
     """
     assert run(tmp_path, head) == []
 
