@@ -1,13 +1,17 @@
 """Describe the items of a pickle, such as a checkpoint, without importing or running anything that it names.
 
 Each class and function is replaced by a stand-in that keeps its arguments. Tensors are described by their elements,
-because a restored tensor may be another view of another storage.
+because a restored tensor may be another view of another storage. An object that a library reduces in its own way is
+not compared: its pickle can show a cache or a memory layout, and only the library could tell whether two are equal.
 """
 
 import codecs
+import contextlib
 import functools
 import io
 import pickle
+import re
+import sys
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import IO, Any
@@ -19,6 +23,7 @@ MAX_NAMED_ITEMS = 100
 """The items of a longer sequence get one description together."""
 _MAX_SHOWN_CHARS = 60
 _CHUNK_BYTES = 1 << 20
+_PLAIN_MODULES = re.compile(r"__builtin__|__main__|copy_reg|torch(\..*)?|numpy(\.(_?core|random)\..*)?")
 _PICKLES_IN_STORAGE = 5
 """A storage in a plain pickle begins with pickles of a magic number, a version, the platform, itself and its key."""
 
@@ -33,9 +38,10 @@ class _StandIn:
         self.state = None
         return self
 
+    is_of_library = False
     arguments: list[object]
     items: dict[object, object]
-    state: object
+    state: Any
 
     def __init__(self, *args: object, **kwargs: object) -> None:
         """Accept the arguments that ``__new__`` has kept."""
@@ -95,8 +101,9 @@ _UNDERSTOOD: dict[str, Callable[..., object]] = {
 
 
 @functools.cache
-def _stand_in(name: str) -> type[_StandIn]:
-    return type(name, (_StandIn,), {})
+def _stand_in(module: str, name: str) -> type[_StandIn]:
+    is_plain = module.partition(".")[0] in sys.stdlib_module_names or _PLAIN_MODULES.fullmatch(module)
+    return type(name, (_StandIn,), {"is_of_library": not is_plain})
 
 
 class _Unpickler(pickle.Unpickler):
@@ -105,7 +112,7 @@ class _Unpickler(pickle.Unpickler):
         self._read_storage = read_storage
 
     def find_class(self, module: str, name: str) -> Any:
-        return _UNDERSTOOD.get(f"{module}.{name}") or _stand_in(name)
+        return _UNDERSTOOD.get(f"{module}.{name}") or _stand_in(module, name)
 
     def persistent_load(self, pid: Any) -> _Storage:
         _, kind, key, _, elements, *_ = pid
@@ -129,10 +136,17 @@ def read_items(file: IO[bytes], read_storage: Callable[[str], bytes] = _no_stora
     """
     descriptions: dict[int, str] = {}
     root = _Unpickler(file, read_storage).load()
-    items = {name: describe(value, descriptions) for name, value in _named_items("", root, MAX_NAMED_DEPTH)}
+    items: dict[str, str] = {}
+    for name, value in _named_items("", root, MAX_NAMED_DEPTH):
+        parts = _read_nested(value) if isinstance(value, bytes) else {"": describe(value, descriptions)}
+        items |= {".".join(filter(None, (name, part))): text for part, text in parts.items()}
     if file.read(1):
         items["the rest"] = describe_bytes(file)
     return items
+
+
+def _has_only_attributes(value: _StandIn) -> bool:
+    return not value.arguments and isinstance(value.state, dict | None)
 
 
 def _named_items(name: str, value: object, depth: int) -> Iterator[tuple[str, object]]:
@@ -141,7 +155,7 @@ def _named_items(name: str, value: object, depth: int) -> Iterator[tuple[str, ob
         children = list(value.items())
     elif isinstance(value, list | tuple) and len(value) <= MAX_NAMED_ITEMS:
         children = list(enumerate(value))
-    elif isinstance(value, _StandIn) and not value.arguments and isinstance(value.state, dict | None):
+    elif isinstance(value, _StandIn) and _has_only_attributes(value):
         children = [*value.items.items(), *(value.state or {}).items()]
     if not children or not depth:
         yield name, value
@@ -156,10 +170,12 @@ def describe(value: object, known: dict[int, str] | None = None) -> str:
     known = {} if known is None else known
     if isinstance(value, _Tensor):
         return str(value.arguments[0])
+    if isinstance(value, _StandIn) and value.is_of_library and not _has_only_attributes(value):
+        return f"a library's {type(value).__name__}"
     if isinstance(value, _Storage):
         return describe_bytes(io.BytesIO(value.read()))
     if isinstance(value, bytes | bytearray):
-        return _describe_nested(bytes(value))
+        return ", ".join(map(" ".join, sorted(_read_nested(bytes(value)).items()))).strip()
     if callable(value) and not isinstance(value, _StandIn):
         return str(getattr(value, "__name__", ""))
     if not isinstance(value, dict | list | tuple | set | frozenset | _StandIn):
@@ -179,14 +195,12 @@ def describe(value: object, known: dict[int, str] | None = None) -> str:
     return known[id(value)]
 
 
-def _describe_nested(data: bytes) -> str:
+def _read_nested(data: bytes) -> dict[str, str]:
     """Describe bytes, which are another pickle if the program has pickled an object into its checkpoint."""
     if is_pickle(data):
-        try:
-            return describe(read_items(io.BytesIO(data)))
-        except Exception:  # other data begins in the same way by chance
-            return describe_bytes(io.BytesIO(data))
-    return describe_bytes(io.BytesIO(data))
+        with contextlib.suppress(Exception):  # other data begins in the same way by chance
+            return read_items(io.BytesIO(data))
+    return {"": describe_bytes(io.BytesIO(data))}
 
 
 def _digest(parts: Sequence[str]) -> str:

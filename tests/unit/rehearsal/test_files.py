@@ -89,6 +89,15 @@ def test_equal_values_in_other_bytes_and_repeated_steps_are_no_difference(tmp_pa
     assert failures([read(outputs(tmp_path / "clean"))], read(out)) == []
 
 
+def test_a_librarys_object_that_a_restore_pickles_otherwise_is_no_difference(tmp_path):
+    masked = np.ma.masked_array([1.0, 2.0], mask=[False, True])
+    files = []
+    for value, mean in ((masked, 0.5), (pickle.loads(pickle.dumps(masked)), 0.5), (masked, 0.6)):
+        (tmp_path / "a.pkl").write_bytes(pickle.dumps({"masked": value, "mean": np.full(2, mean)}))
+        files.append(read(tmp_path))
+    assert failures(files[:1], files[1]) == [] and "`mean`" in failures(files[:1], files[2])[0]
+
+
 def test_a_pickle_runs_nothing(tmp_path):
     class Harmful:
         def __reduce__(self):
@@ -97,7 +106,7 @@ def test_a_pickle_runs_nothing(tmp_path):
     cycle = [Harmful()]
     cycle.append(cycle)
     (tmp_path / "a.pkl").write_bytes(pickle.dumps({"call": cycle, "nested": pickle.dumps(Harmful())}))
-    assert read_content(tmp_path / "a.pkl")["nested"].startswith("a dict") and not (tmp_path / "made").exists()
+    assert read_content(tmp_path / "a.pkl")["nested"].startswith("a mkdir") and not (tmp_path / "made").exists()
 
 
 def test_every_archive_in_a_file_counts(tmp_path):
