@@ -171,8 +171,10 @@ def _describe_difference(report: Report) -> str:
 def _describe_outcome(fault: FaultResult, report: Report) -> str:
     has_same_files = not (report.different_files or report.stopped or report.first_different_step)
     match fault.outcome:
+        case "same" if has_same_files and report.noisy_files:
+            return "same batches, weights and files, apart from their noise"
         case "same" if has_same_files:
-            return "same batches, weights and files" + ", apart from their noise" * bool(report.noisy_files)
+            return "same batches, weights and files"
         case "same":
             return f"same batches and weights from step {fault.resumed_from} to the next fault"
         case "within_noise":

@@ -94,12 +94,13 @@ def configure(parser: argparse.ArgumentParser) -> None:
                 action="store_true",
                 help="continue with the program's files as they are on disk (default: keep the running code)",
             )
+        awaited = "the result or a step of COMMAND" if name == "rehearse" else "the result"
         parser.add_argument(
             "--wait",
             metavar="SECONDS",
             default=900.0,
             type=parse_seconds,
-            help=f"how long to wait for the result{' or a step of COMMAND' * (name == 'rehearse')} (default: 900 s)",
+            help=f"how long to wait for {awaited} (default: 900 s)",
         )
 
     parser.add_argument("--reason", metavar="TEXT", help="reason to record with the request")

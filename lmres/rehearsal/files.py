@@ -63,9 +63,10 @@ def compare_named(expected: Files, found: Files) -> list[FileFinding]:
     for name in sorted({*expected, *found}):
         if name in expected and name in found:
             findings += compare_contents(name, [expected[name]], found[name])
+        elif name in expected:
+            findings += _compare_presence(Match(name, [[name]], [], is_outdated=False), ())
         else:
-            match = Match(name, [[name] * (name in expected)], [name] * (name in found), is_outdated=False)
-            findings += _compare_presence(match, ())
+            findings += _compare_presence(Match(name, [[]], [name], is_outdated=False), ())
     return findings
 
 
@@ -91,7 +92,14 @@ def _join(files: Files, paths: Sequence[str]) -> Content:
 def compare_contents(
     name: str, references: Sequence[Content], found: Content, *, is_joined: bool = False
 ) -> list[FileFinding]:
-    """Compare one file. ``is_joined``: its lines are from several files, so some may be outdated."""
+    """Compare one file.
+
+    Args:
+        name: Its name, for the findings.
+        references: Its contents in the runs without faults.
+        found: Its contents in the run with faults.
+        is_joined: Whether these lines are from several files, so that some may be outdated.
+    """
     if all(content == found for content in references):
         return []
     texts = [content for content in references if isinstance(content, list)]
@@ -132,7 +140,9 @@ def _excerpt(line: str, other: str = "") -> str:
     first = next((index for index, (char, other_char) in pairs if char != other_char), 0)
     start = max(0, min(first - _MAX_SHOWN_CHARS // 2, len(line) - _MAX_SHOWN_CHARS))
     end = start + _MAX_SHOWN_CHARS
-    return f"'{'..' * (start > 0)}{line[start:end].strip()}{'..' * (end < len(line))}'"
+    before = ".." if start else ""
+    after = ".." if end < len(line) else ""
+    return f"'{before}{line[start:end].strip()}{after}'"
 
 
 def _item_findings(name: str, references: Sequence[dict[str, str]], found: dict[str, str]) -> Iterator[FileFinding]:

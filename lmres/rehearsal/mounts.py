@@ -54,7 +54,8 @@ def _mount(source: str, target: Path, kind: str = "", flags: int = 0, options: s
 
 
 def _enter_namespace() -> None:
-    user, group = os.geteuid(), os.getegid()
+    user = os.geteuid()
+    group = os.getegid()
     if _libc.unshare(_CLONE_NEWNS):
         _check(_libc.unshare(_CLONE_NEWUSER | _CLONE_NEWNS), "creating a mount namespace failed")
         for name, text in (("setgroups", "deny"), ("uid_map", f"{user} {user} 1"), ("gid_map", f"{group} {group} 1")):

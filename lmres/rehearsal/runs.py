@@ -126,8 +126,10 @@ class Runner:
         launch = [sys.executable, "-m", "lmres.cli.main", "run", *options, "--"]
         command = workspace.confine([*launch, *workspace.substitute(self._request.command)])
 
-        is_control = any(fault.action == "sleep" for fault in script.faults)
-        self._say(f"{name}: starting" + ", to see whether runs without faults differ too" * is_control)
+        if any(fault.action == "sleep" for fault in script.faults):
+            self._say(f"{name}: starting, to see whether runs without faults differ too")
+        else:
+            self._say(f"{name}: starting")
         with _Jobs(folder, env=env, program=self._request.command, own_tmp=False) as jobs:
             (folder / rehearsal.SCRIPT_FILE).write_bytes(msgspec.json.encode(script))
             watch = _Watch(Run(name, folder), folder, script, self._request.timeout_s, self._say)
@@ -160,7 +162,8 @@ class _Watch:
         run = self.run
         run.log = job.log_path
         was_preempted = False
-        progressed_s = said_s = time.monotonic()
+        progressed_s = time.monotonic()
+        said_s = progressed_s
         while not run.problem:
             exit_code = job.process.poll()
             self._check_disk(job, has_failed=exit_code not in (None, 0))

@@ -121,6 +121,12 @@ def lost_variables(references: Sequence[Trace], found: Trace, rank: int, steps: 
     """Return the variables that differ after any of these steps, in that order.
 
     Only a variable that the training changes, and that is equal in all references, can have been lost.
+
+    Args:
+        references: The runs without faults.
+        found: The run with faults.
+        rank: The rank whose variables are compared.
+        steps: The steps after which they are compared.
     """
     processes = [reference.processes[rank][-1] for reference in references]
     changing = processes[0].changing_variables()

@@ -66,7 +66,8 @@ class Probe(StepListener):
     def connect(self, attachment: Attachment, schedule: SnapshotSchedule) -> None:
         """Join the components that protect the worker. They are built anew if the program declares its steps."""
         self._attachment = attachment
-        self._engine = engine = attachment.engine
+        engine = attachment.engine
+        self._engine = engine
         self._start_step = None
         if self._run_id == self._script.run_id:
             schedule.forced_steps += self._script.snapshot_steps
