@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import shutil
 import signal
 import subprocess
@@ -85,7 +86,7 @@ class Run:
 
     def log_tail(self) -> str:
         """Return the program's last lines, without the summary that torchrun prints after a fault."""
-        output, *_ = self.log.read_text(errors="replace").partition("] fault in the run")
+        output, *_ = re.split(r"\[lmres \S+\] (?:fault in the run|incident)", self.log.read_text(errors="replace"))
         lines = [line for line in output.splitlines() if not line.startswith("[lmres ")][-SHOWN_LOG_LINES:]
         return "\n".join([f"From {self.log}:", *(f"  {line}" for line in lines)])
 
