@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING
 from lmres.cli import requests
 from lmres.cli.command import create_folder, number_in_range
 from lmres.cli.output import CommandOutput
-from lmres.cli.run import add_worker_options
+from lmres.cli.run import add_command_argument, add_worker_options
 from lmres.cli.text import output_width, sanitize, wrap
 from lmres.errors import ConfigError
 from lmres.link.environment import find_launcher
@@ -47,12 +47,7 @@ def configure(parser: argparse.ArgumentParser) -> None:
     )
     add_worker_options(parser)
     requests.configure(parser)
-    parser.add_argument(
-        "wrapped_command",
-        metavar="-- COMMAND",
-        nargs=argparse.REMAINDER,
-        help="the training command, as you would run it without lmres",
-    )
+    add_command_argument(parser)
 
 
 def execute(arguments: argparse.Namespace, output: CommandOutput) -> int:

@@ -47,6 +47,11 @@ def configure(parser: argparse.ArgumentParser) -> None:
 
     add_worker_options(parser)
     parser.add_argument("--dry-run", action="store_true", help="print the torchrun command without running it")
+    add_command_argument(parser)
+
+
+def add_command_argument(parser: argparse.ArgumentParser) -> None:
+    """Add the training command, which takes all remaining words."""
     parser.add_argument(
         "wrapped_command",
         metavar="-- COMMAND",

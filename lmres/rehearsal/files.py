@@ -42,7 +42,7 @@ def compare_files(references: Sequence[Files], found: Files, from_restarts: Coll
         from_restarts: Those of its files that were last written between a fault and the next training step.
     """
     known = {path for files in references for path in files}
-    new = [path for path in from_restarts if path not in known]
+    new = set(from_restarts) - known
     matches = match_names(references, found)
     findings = []
     for match in matches:

@@ -5,7 +5,6 @@ import os
 import re
 import shutil
 import signal
-import subprocess
 import sys
 import time
 from collections.abc import Callable, Sequence
@@ -14,7 +13,7 @@ from pathlib import Path
 
 import msgspec
 
-from lmres.drill.cluster import Cluster, GrowingFile, Node
+from lmres.drill.cluster import AgentProcess, Cluster, GrowingFile, Node
 from lmres.errors import ConfigError, ExitCode, LmresError
 from lmres.link import rehearsal
 from lmres.link.environment import REHEARSAL_VARIABLE
@@ -94,12 +93,10 @@ class Run:
 class _Jobs(Cluster):
     """Starts jobs in the user's environment, without the defaults of a drill."""
 
-    def spawn(self, command: list[str], env: dict[str, str], output: int) -> subprocess.Popen[bytes]:
+    def spawn(self, command: list[str], env: dict[str, str], output: int) -> AgentProcess:
         own = {name: value for name, value in env.items() if name != "OMP_NUM_THREADS"}
         merged = {name: value for name, value in (os.environ | own).items() if name not in _REMOTE}
-        return subprocess.Popen(
-            command, stdin=subprocess.DEVNULL, stdout=output, stderr=output, env=merged, start_new_session=True
-        )
+        return super().spawn(command, merged, output)
 
 
 class Runner:

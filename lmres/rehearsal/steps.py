@@ -75,10 +75,11 @@ def first_difference(references: Sequence[Trace], found: Trace, *, has_finished:
     differences: list[StepDifference] = []
     for rank in references[0].ranks:
         expected = [reference.steps(rank) for reference in references]
+        common = _common_steps(expected)
         steps = found.steps(rank)
         for name in QUANTITIES:
             if name != "batch" or name not in noisy:
-                differences += _first_deviation(name, _common_steps(expected), steps, is_noisy=name in noisy)
+                differences += _first_deviation(name, common, steps, is_noisy=name in noisy)
         has_fixed_length = all(run.keys() == expected[0].keys() for run in expected)
         if has_finished and has_fixed_length and (odd := steps.keys() ^ expected[0].keys()):
             lengths = {"found": str(len(steps)), "expected": str(len(expected[0]))}
