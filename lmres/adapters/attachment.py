@@ -213,15 +213,26 @@ class Attachment(abc.ABC):
         self.checkpointer.on_occasional_write()
 
     def adopt_checkpoint(self, step: int, problem: str = "") -> None:
-        """Record that the program continues from a user checkpoint instead of the snapshot. ``problem`` may say why."""
+        """Record that the program continues from a user checkpoint instead of the snapshot. ``problem`` may say why.
+
+        Raises:
+            ResumeError: If the setup has read a file as it was at the snapshot. The next attempt finds it whole.
+        """
         self.engine.notes.repeats_no_steps = True
         self.context.own_checkpoints.record_adoption(step)
+        if step > self.context.resume_step and (paths := self.outputs.keep_lost_steps()):
+            raise ResumeError(
+                f"the program continues from its own checkpoint of step {step}, but has read {paths[0]} as it was at"
+                f" step {self.context.resume_step}, so the setup must run again"
+            )
         self.verifier.report_user_checkpoint(step, self.context.resume_step, problem)
 
     def install_adapters(self) -> None:
         """Install the framework adapters and the handlers for the end of the process. Call it after ``resume``."""
         if self.resumer is not None:
             self.outputs.guard_setup()
+            if self.context.own_checkpoints.has_replaced(self.context.resume_step):
+                self.outputs.keep_lost_steps()
         self.outputs.install()
         for framework in builtin.FRAMEWORKS:
             framework.install(self.engine, self._forwards)

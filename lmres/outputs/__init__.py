@@ -6,7 +6,8 @@
    its ``stash`` (``guard``). A command cannot be observed, so the files are linked there while it runs.
 3. The end of the setup empties the stash (``put_back``). If it has chosen ``new_paths``, the files follow.
 4. What lost steps have appended to a file is cut off before the program reads it (``appends``), and their
-   ``renames`` are undone before they are repeated.
+   ``renames`` are undone before they are repeated. If the program continues from a newer checkpoint of its own, no
+   step is lost, and the ``cuts`` are put back.
 
 The worker drives this from ``adapters.snapshots.outputs``. The agent passes the journals between hosts, and steps in
 before an entry script and after a killed setup (``rendezvous.agent.outputs``). No lock or listing is shared by hosts.

@@ -8,17 +8,15 @@ from __future__ import annotations
 import contextlib
 import json
 import os
-import shutil
-import tempfile
 from collections.abc import Callable
 from dataclasses import astuple, dataclass, field
 from pathlib import Path
 from typing import NamedTuple
 
+from lmres.outputs.cuts import Cuts
 from lmres.outputs.events import WriteMode
 from lmres.outputs.journal import is_within
 from lmres.system.atomic_files import write_atomically
-from lmres.system.log_output import write_log_line
 
 MAX_FILES = 64
 MAX_LOST_RANGES = 64
@@ -81,6 +79,9 @@ class Appends:
         """For each file, the snapshot after which it was last cut."""
         self._unsettled: set[str] = set()
         """The files that lost steps may have extended, until that range is measured."""
+        self._just_lost: set[str] = set()
+        """The files whose last lost range is from the steps after the restored snapshot, until the next one."""
+        self._cut_ranges = Cuts(note.with_name(f"{note.name}-cuts")) if note else None
 
     def restore(self, text: str, *, is_same_job: bool) -> None:
         """Continue from the result of ``encode`` in the restored snapshot."""
@@ -88,6 +89,8 @@ class Appends:
             self.snapshots, held, files = json.loads(text)
             self._files = {path: _File(*fields) for path, fields in files.items()}
             self._unsettled = set(held) if is_same_job else set()
+        if self._cut_ranges is not None:
+            self._cut_ranges.restore(self.snapshots)
         if self._note is None or not self._note.exists():  # the lost steps ran on another host
             for path, file in self._files.items():
                 if is_same_job and not file.lost:
@@ -128,6 +131,7 @@ class Appends:
         if not file.is_appended:
             file.lost = []
             self._first_appends.pop(path, None)
+            self._forget_cut(path)
         elif path not in self._written:
             size = (stamp_of(path) or Stamp(0, 0)).size
             file.is_shared |= is_known and size != file.size and path not in self._held
@@ -141,14 +145,22 @@ class Appends:
         self._first_appends.pop(path, None)
         self._cuts.pop(path, None)
         self._written.discard(path)
+        self._forget_cut(path)
+
+    def _forget_cut(self, path: str) -> None:
+        if self._cut_ranges is not None:
+            self._cut_ranges.forget([path])
 
     def move(self, old: str, new: str) -> None:
         """Follow the files below ``old`` to their copies below ``new``."""
         for path in [path for path in self._files if is_within(path, old)]:
             self._files[new + path[len(old) :]] = self._files.pop(path)
-            if path in self._unsettled:
-                self._unsettled.remove(path)
-                self._unsettled.add(new + path[len(old) :])
+            for paths in (self._unsettled, self._just_lost):
+                if path in paths:
+                    paths.remove(path)
+                    paths.add(new + path[len(old) :])
+        if self._cut_ranges is not None:
+            self._cut_ranges.copy(old, new)
 
     def _file(self, path: str) -> _File:
         file = self._files.pop(path, None) or _File()
@@ -169,6 +181,7 @@ class Appends:
         for path in written:
             self._measure(path)
         self._written = set()
+        self._just_lost = set()
         self.snapshots += 1
         files = {path: astuple(file) for path, file in self._files.items()}
         return json.dumps([self.snapshots, sorted(self._held), files])
@@ -180,7 +193,7 @@ class Appends:
     def end_setup(self, is_read: Callable[[str], bool]) -> None:
         """Measure what lost steps have appended, and cut it where the program is known to read it."""
         for path in list(self._files):
-            if is_read(path):
+            if is_read(path) or path in self._cuts:
                 self.cut(path)
             self._settle(path)
             self._measure(path)
@@ -191,6 +204,7 @@ class Appends:
             file = self._files[path]
             if file.is_appended and stamp.size > file.size and len(file.lost) < MAX_LOST_RANGES:
                 file.lost.append([file.size, stamp.size])
+                self._just_lost.add(path)
 
     def cut(self, path: str) -> None:
         """Remove the lost ranges of a file that is about to be read, and keep them in the state directory."""
@@ -198,25 +212,22 @@ class Appends:
             return
         self._settle(path)
         ranges, file.lost = file.lost, []
-        if not ranges or self._note is None or file.is_shared or self._is_written_by_others(path):
+        snapshot = self.snapshots if path in self._just_lost else None
+        self._just_lost.discard(path)
+        if not ranges or self._cut_ranges is None or file.is_shared or self._is_written_by_others(path):
             return
-        self._note.parent.mkdir(mode=0o700, exist_ok=True)
-        with open(path, "r+b") as output, tempfile.TemporaryFile(dir=self._note.parent) as rest:
-            if ranges[-1][1] > os.fstat(output.fileno()).st_size:  # something else has shortened it
-                return
-            descriptor, kept_path = tempfile.mkstemp(prefix=f"cut-{Path(path).name}-", dir=self._note.parent)
-            with open(descriptor, "wb") as kept:
-                position = output.seek(ranges[0][0])
-                for start, end in ranges:
-                    rest.write(output.read(start - position))
-                    kept.write(output.read(end - start))
-                    position = end
-            shutil.copyfileobj(output, rest)
-            rest.seek(0)
-            output.seek(ranges[0][0])
-            shutil.copyfileobj(rest, output)
-            output.truncate()
-        self._measure(path)
-        self._cuts[path] = self.snapshots
-        self._write_note()
-        write_log_line(f"lmres: the program reads {path}, so what lost steps have appended was moved to {kept_path}")
+        if self._cut_ranges.cut(path, ranges, snapshot):
+            self._measure(path)
+            self._cuts[path] = self.snapshots
+            self._write_note()
+
+    def keep_lost_steps(self) -> list[str]:
+        """Let the steps after the restored snapshot count after all. Return the files that had been cut."""
+        for file in filter(None, map(self._files.get, self._just_lost)):
+            del file.lost[-1:]
+        self._just_lost = set()
+        self._unsettled = set()
+        paths = self._cut_ranges.undo() if self._cut_ranges is not None else []
+        for path in self._files.keys() & paths:
+            self._measure(path)
+        return paths

@@ -32,6 +32,7 @@ class SetupGuard(SetupRecorder):
 
     Attributes:
         has_deleted: Whether an output was deleted, and not only overwritten.
+        read: The outputs that the setup has read.
         backdated: The paths to which the setup has given another time.
         folder_times: The modification times of the folders from which outputs have left.
         renamed_folders: Where the setup has moved folders of the run, by their earlier paths.
@@ -54,11 +55,11 @@ class SetupGuard(SetupRecorder):
         self._find_entry = find_entry
         self._before_command = before_command
         self._cleared_trees: set[str] = set()
-        self._read: set[str] = set()
+        self.read: set[str] = set()
 
     def on_read(self, path: str) -> None:
         super().on_read(path)
-        self._read.add(path)
+        self.read.add(path)
 
     def on_write(self, path: str, mode: WriteMode) -> None:
         if mode == "replace" and os.path.isfile(path) and self._must_keep(path):
@@ -75,7 +76,7 @@ class SetupGuard(SetupRecorder):
         if f"/{NAME_PREFIX}" in path:
             raise PermissionError(f"{path} holds outputs of this run, which lmres puts back after the setup")
         is_cleared = not self._cleared_trees.isdisjoint((path, *parents_of(path)))
-        is_torn = not is_cleared and path in self._read and self._appends.has_changed(path)
+        is_torn = not is_cleared and path in self.read and self._appends.has_changed(path)
         if os.path.lexists(path) and not is_torn and self._must_keep(path, is_cleared=is_cleared):
             self.has_deleted = True
             if os.path.islink(path) or not os.path.isdir(path):

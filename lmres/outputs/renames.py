@@ -43,6 +43,9 @@ class Renames:
             renames = map(_Rename._make, json.loads(self._note.read_bytes()))
             self._lost = [each for each in renames if each.snapshot >= snapshot]
 
+    def keep_lost_steps(self) -> None:
+        self._lost = []
+
     def on_rename(self, source: str, target: str, snapshot: int) -> None:
         """Handle the rename of an output that has not been written since the snapshot with this number."""
         if self._lost and (self._lost[0].source, self._lost[0].target) == (source, target):

@@ -101,6 +101,7 @@ class OutputKeeper(StepListener):
         self._has_problems = False
         """Whether the stash has files that could not be put back."""
         self._rules = Rules()
+        self._read_by_setup: set[str] = set()
 
     def install(self) -> None:
         """Begin to observe the program."""
@@ -136,6 +137,7 @@ class OutputKeeper(StepListener):
                 self._appends.move(self.journal.earlier_start_folder, self._start_folder)
         self._stash.find(self.journal.entries)
         self._setup = guard.SetupGuard(self.journal, self._appends, self._stash, self.find_entry, self._before_command)
+        self._read_by_setup = self._setup.read
         self._loop = LoopRecorder(self.journal, self._appends, self._renames, self._on_output)
         if os.environ.get("WORLD_SIZE", "1") == "1":  # else the entry script of another rank may still be running
             self._after_command()
@@ -323,6 +325,16 @@ class OutputKeeper(StepListener):
         for line in replace(outcome, restored=[]).describe():
             write_log_line(f"lmres: {line}")
         return len(outcome.restored)
+
+    def keep_lost_steps(self) -> list[str]:
+        """Leave the files as the steps after the snapshot have left them, because these steps are not repeated.
+
+        Returns:
+            The files that the setup has read without the lines of these steps.
+        """
+        self._renames.keep_lost_steps()
+        with self._events.unobserved():
+            return [path for path in self._appends.keep_lost_steps() if path in self._read_by_setup]
 
     def guard_mapped_files(self) -> None:
         """Keep copies of the outputs that are mapped into memory, in case the process dies in a warm-up iteration."""

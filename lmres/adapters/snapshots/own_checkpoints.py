@@ -63,11 +63,15 @@ class OwnCheckpoints:
         """Record that the run continues from a checkpoint of elsewhere, which replaces all older snapshots."""
         self._update(adopted_step=step, saved_step=max(step, self._record.saved_step))
 
+    def has_replaced(self, snapshot_step: int) -> bool:
+        """Return whether the run has continued from a user checkpoint that is newer than a snapshot."""
+        return self._record.adopted_step > snapshot_step
+
     def is_of_run(self, snapshot_step: int, step: int) -> bool:
         """Return whether the training that a snapshot holds has led to a newer user checkpoint. Rank 0 knows that."""
         record = self._record
         is_reached = step <= max(record.saved_step, snapshot_step) + MAX_UNRECORDED_STEPS
-        return is_reached and record.adopted_step <= snapshot_step
+        return is_reached and not self.has_replaced(snapshot_step)
 
 
 class WorkerCheckpoints(OwnCheckpoints):
@@ -96,7 +100,7 @@ class WorkerCheckpoints(OwnCheckpoints):
     def has_saved(self, step: int, loaded_paths: Collection[str]) -> bool:
         """Return whether this run has saved the newer user checkpoint that the setup has loaded from these paths."""
         settings = self.settings
-        if settings.is_new_job or self._record.adopted_step > settings.resume_step:
+        if settings.is_new_job or self.has_replaced(settings.resume_step):
             if is_of_run := self.is_of_run(settings.resume_step, step):
                 self.record_save(step)  # for the later restarts of this job
             return is_of_run

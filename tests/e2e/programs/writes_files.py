@@ -40,7 +40,7 @@ torch.distributed.init_process_group("gloo")
 torch.manual_seed(0)
 model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(8, 8))
 optimizer = torch.optim.AdamW(model.parameters(), 0.01)
-names |= {"model": model, "die_once": die_once, "is_first_time": is_first_time}
+names |= {"model": model, "optimizer": optimizer, "die_once": die_once, "is_first_time": is_first_time}
 run("SETUP")
 if os.environ.get("HOLDS") and os.environ.get("LMRES_RESUME_STEP", "0") != "0":
     print("in the repeated setup", flush=True)
@@ -49,7 +49,7 @@ if os.environ.get("HOLDS") and os.environ.get("LMRES_RESUME_STEP", "0") != "0":
 torch.distributed.barrier()
 
 session = importlib.import_module("lmres").session() if os.environ.get("DECLARED") else None
-start = session.restore() if session else 0
+start = session.restore() if session else names.get("start", 0)
 for step in range(start + 1, 51):
     optimizer.zero_grad()
     (model(torch.full((4, 8), names["weight"] * step / 50)) - 1).pow(2).mean().backward()

@@ -187,6 +187,26 @@ weight = float(len(Path('labels').read_text().splitlines()))"""
     assert [text[0] for text in cut] == ["3"] * is_killed_at_once
 
 
+@pytest.mark.parametrize("weight", ["start / 10", "len(Path('labels').read_text().split())"], ids=["loop", "setup too"])
+def test_a_newer_own_checkpoint_that_the_program_continues_from_keeps_its_labels(shell, tmp_path, weight):
+    save = "torch.save([model.state_dict(), optimizer.state_dict(), {}], 'last.pt')"
+    setup = f"""
+if not os.path.exists('last.pt'): {save.format(0)}
+*saved, start = torch.load('last.pt')
+model.load_state_dict(saved[0]); optimizer.load_state_dict(saved[1]); del saved
+if start: weight = float({weight}); model.module.register_buffer('no_snapshot_removes_this', torch.ones(1))"""
+    epoch = f"""
+with open('labels', 'a') as file: file.write(f'{{epoch}}\\n')
+del file
+weight = float(len(Path('labels').read_text().split()))
+{save.format("10 * epoch")}
+if epoch == 3: die_once('saved')"""
+    assert shell.run(command(shell, interval=7), SETUP=setup, EPOCH=epoch) == [0]
+    assert "continues from its own checkpoint (step 30)" in shell.log and "has its last lines again" in shell.log
+    assert (shell.folder / "labels").read_text().split() == ["1", "2", "3", "4", "5"]
+    assert results(shell) == clean_result(tmp_path, SETUP=setup, EPOCH=epoch)
+
+
 def test_the_newest_numbered_folder_has_all_results_after_a_failed_retry(shell):
     setup = """
 out = f'runs/exp{len(glob.glob("runs/exp*"))}'
