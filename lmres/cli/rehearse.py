@@ -194,6 +194,8 @@ def _conclusions(report: Report) -> list[str]:
         verdicts["within_noise"] = (
             "passed: every step is the same, but some files vary even between runs without a fault"
         )
+    if report.undecided:
+        verdicts["same"] = "passed: every step is the same, and so is all that can be compared in the files"
     paragraphs = [verdicts[report.verdict]]
     if report.difference:
         resumes = [fault.resumed_from for fault in report.faults if fault.outcome == "different"]
@@ -214,6 +216,9 @@ def _conclusions(report: Report) -> list[str]:
         paragraphs.append(
             f"noisy files, compared without what varies: {join_truncated(report.noisy_files, MAX_SHOWN_FILES)}"
         )
+    if report.undecided:
+        items = join_truncated((f"{names} in {file}" for file, names in report.undecided.items()), MAX_SHOWN_FILES)
+        paragraphs.append(f"pickled otherwise by a library, which alone can tell whether they are equal: {items}")
     if report.files_from_restarts:
         paragraphs.append(f"left by the restarts: {join_truncated(report.files_from_restarts, MAX_SHOWN_FILES)}")
     if report.not_reached:

@@ -10,11 +10,12 @@ from typing import Literal
 from lmres.rehearsal.contents import Content
 from lmres.rehearsal.lines import LineComparison, compare_lines, form_of
 from lmres.rehearsal.names import Match, match_names
-from lmres.system.formatting import pluralize
+from lmres.rehearsal.pickles import OPAQUE
+from lmres.system.formatting import join_truncated, pluralize
 
 Files = Mapping[str, Content]
 """The files of a run by their paths, from the oldest to the newest."""
-Kind = Literal["missing", "extra", "changed", "from_restart", "more_lines", "repeated_lines", "noisy"]
+Kind = Literal["missing", "extra", "changed", "from_restart", "more_lines", "repeated_lines", "noisy", "opaque"]
 FAILURES: tuple[Kind, ...] = ("missing", "extra", "changed")
 """The other kinds are expected of a right resume, which runs the setup and some steps again."""
 _MAX_SHOWN_CHARS = 100
@@ -155,6 +156,9 @@ def _item_findings(name: str, references: Sequence[dict[str, str]], found: dict[
         repeatable += [key for key in found if key not in keys]
 
     changed = [key for key in repeatable if found.get(key) != expected.get(key)]
+    if opaque := [key for key in changed if key.endswith(OPAQUE)]:
+        yield FileFinding(name, "opaque", join_truncated(f"`{key.removesuffix(OPAQUE) or 'all'}`" for key in opaque))
+        changed = [key for key in changed if not key.endswith(OPAQUE)]
     if changed:
         key = changed[0]
         detail = f"{f'`{key}`' if key else 'it'} is {found.get(key, 'absent')}, and was {expected.get(key, 'absent')}"

@@ -67,7 +67,8 @@ def _targets() -> list[Path]:
     """Return the places to protect, parents first.
 
     The working directory and the home have overlays of their own, because in a user namespace an overlay cannot write
-    below a folder of another user.
+    below a folder of another user. The mounts come from the kernel, because psutil prefers ``/etc/mtab``, which can be
+    stale.
     """
     mount_points = (line.split()[4] for line in Path("/proc/self/mountinfo").read_bytes().splitlines())
     unescaped = (re.sub(rb"\\([0-7]{3})", lambda match: bytes([int(match[1], 8)]), each) for each in mount_points)

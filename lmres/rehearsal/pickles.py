@@ -1,8 +1,9 @@
 """Describe the items of a pickle, such as a checkpoint, without importing or running anything that it names.
 
 Each class and function is replaced by a stand-in that keeps its arguments. Tensors are described by their elements,
-because a restored tensor may be another view of another storage. An object that a library reduces in its own way is
-not compared: its pickle can show a cache or a memory layout, and only the library could tell whether two are equal.
+because a restored tensor may be another view of another storage. An object that a library reduces in its own way, and
+a private text in a library's object, are *opaque*: they can show a cache, a memory layout or an id, so only the library
+could tell whether two different ones are equal. They get an item of their own, whose name ends with ``OPAQUE``.
 """
 
 import codecs
@@ -18,6 +19,7 @@ from typing import IO, Any
 
 import xxhash
 
+OPAQUE = " (opaque)"
 MAX_NAMED_DEPTH = 4
 MAX_NAMED_ITEMS = 100
 """The items of a longer sequence get one description together."""
@@ -51,12 +53,19 @@ class _StandIn:
 
     def __setstate__(self, state: object) -> None:
         self.state = state
+        if self.is_of_library and isinstance(state, dict):
+            private = (key for key, value in state.items() if str(key).startswith("_") and isinstance(value, str))
+            self.state = state | {key: _PrivateText(state[key]) for key in private}
 
     def __setitem__(self, key: object, value: object) -> None:
         self.items[key] = value
 
     def extend(self, values: Iterable[object]) -> None:
         self.items.update(enumerate(values, len(self.items)))
+
+
+class _PrivateText(_StandIn):
+    is_of_library = True
 
 
 @dataclass(frozen=True)
@@ -135,11 +144,16 @@ def read_items(file: IO[bytes], read_storage: Callable[[str], bytes] = _no_stora
         read_storage: Returns the bytes of a storage that the pickle refers to by its key.
     """
     descriptions: dict[int, str] = {}
+    with_opaque: dict[int, str] = {}
     root = _Unpickler(file, read_storage).load()
     items: dict[str, str] = {}
     for name, value in _named_items("", root, MAX_NAMED_DEPTH):
-        parts = _read_nested(value) if isinstance(value, bytes) else {"": describe(value, descriptions)}
-        items |= {".".join(filter(None, (name, part))): text for part, text in parts.items()}
+        if isinstance(value, bytes):
+            items |= {".".join(filter(None, (name, part))): text for part, text in _read_nested(value).items()}
+            continue
+        items[name] = describe(value, descriptions)
+        if (whole := describe(value, with_opaque, is_whole=True)) != items[name]:
+            items[name + OPAQUE] = whole
     if file.read(1):
         items["the rest"] = describe_bytes(file)
     return items
@@ -165,31 +179,40 @@ def _named_items(name: str, value: object, depth: int) -> Iterator[tuple[str, ob
         yield from _named_items(f"{name}.{label}".removeprefix("."), child, depth - 1)
 
 
-def describe(value: object, known: dict[int, str] | None = None) -> str:
-    """Return a short text that is equal for equal values. ``known`` keeps the texts of the objects seen, by id."""
+def describe(value: object, known: dict[int, str] | None = None, *, is_whole: bool = False) -> str:
+    """Return a short text that is equal for equal values.
+
+    Args:
+        value: What the unpickler has built.
+        known: Keeps the texts of the objects seen, by id.
+        is_whole: Whether opaque parts count.
+    """
     known = {} if known is None else known
+    describe_part = functools.partial(describe, known=known, is_whole=is_whole)
     if isinstance(value, _Tensor):
         return str(value.arguments[0])
-    if isinstance(value, _StandIn) and value.is_of_library and not _has_only_attributes(value):
+    if isinstance(value, _StandIn) and value.is_of_library and not (is_whole or _has_only_attributes(value)):
         return f"a library's {type(value).__name__}"
     if isinstance(value, _Storage):
         return describe_bytes(io.BytesIO(value.read()))
     if isinstance(value, bytes | bytearray):
-        return ", ".join(map(" ".join, sorted(_read_nested(bytes(value)).items()))).strip()
+        nested = sorted(_read_nested(bytes(value)).items())
+        return ", ".join(f"{name} {text}" for name, text in nested if is_whole or not name.endswith(OPAQUE)).strip()
     if callable(value) and not isinstance(value, _StandIn):
         return str(getattr(value, "__name__", ""))
     if not isinstance(value, dict | list | tuple | set | frozenset | _StandIn):
         text = repr(value)
-        return text if len(text) <= _MAX_SHOWN_CHARS else f"{text[:_MAX_SHOWN_CHARS]}.. ({_digest([text])})"
+        half = _MAX_SHOWN_CHARS // 2
+        return text if len(text) <= _MAX_SHOWN_CHARS else f"{text[:half]}..{text[-half:]} ({_digest([text])})"
 
     if id(value) not in known:
         known[id(value)] = "a cycle"
         if isinstance(value, dict):
-            parts = sorted(f"{describe(key, known)}: {describe(item, known)}" for key, item in value.items())
+            parts = sorted(f"{describe_part(key)}: {describe_part(item)}" for key, item in value.items())
         elif isinstance(value, _StandIn):
-            parts = [describe(part, known) for part in (value.arguments, value.items, value.state)]
+            parts = [describe_part(part) for part in (value.arguments, value.items, value.state)]
         else:
-            parts = [describe(item, known) for item in value]
+            parts = [describe_part(item) for item in value]
         digest = _digest(sorted(parts) if isinstance(value, set | frozenset) else parts)
         known[id(value)] = f"a {type(value).__name__} ({digest})"
     return known[id(value)]

@@ -57,6 +57,7 @@ class Report:
     noise: list[str]
     noisy_files: list[str]
     files_from_restarts: list[str]
+    undecided: dict[str, str]
     not_reached: list[str]
     runs: int
     logs: str
@@ -100,6 +101,7 @@ def build_report(trial: Trial, logs: str) -> Report:
         noise=comparison.noisy,
         noisy_files=noisy_files,
         files_from_restarts=[finding.name for finding in comparison.files if finding.kind == "from_restart"],
+        undecided={finding.name: finding.detail for finding in comparison.files if finding.kind == "opaque"},
         not_reached=[
             *trial.plan.not_reached,
             *(f"{PLACES[each.kind]} (the run did not get to step {each.step})" for each in missed),

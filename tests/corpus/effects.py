@@ -19,6 +19,7 @@ from lmres.rehearsal.files import compare_named
 Left = dict[str, Content]
 TIMES = re.compile(r'(_runtime|_per_second)": ')
 """The lines in which Transformers saves how fast it was."""
+FOLDER = re.compile(r"(?<![^.])/.*/")
 
 
 def left_in(files: Mapping[str, bytes]) -> Left:
@@ -36,10 +37,15 @@ def left_below(folder: Path) -> Left:
 
 
 def _without_run(content: Content) -> Content:
-    """Omit the times, and the absolute paths in a checkpoint, because each run has a folder of its own."""
+    """Omit the times, and the folders of the absolute paths in a checkpoint, because each run has its own."""
     if isinstance(content, list):
         return [line for line in content if not TIMES.search(line)]
-    return {name: value for name, value in content.items() if "/" not in name and not value.startswith("'/")}
+    return {FOLDER.sub("", name): _last_part(value) for name, value in content.items()}
+
+
+def _last_part(value: str) -> str:
+    """Of a long text, the description has the beginning, the end and a digest."""
+    return re.split(r"/|\.\.", value.partition("' (")[0])[-1].rstrip("'") if value.startswith("'/") else value
 
 
 def differences(

@@ -63,7 +63,7 @@ def _figures(log: str) -> dict[str, Content]:
 def differences(clean: Observed, run: Observed) -> list[str]:
     """Return how a finished run differs from the clean one. Unlike a rehearsal, this accepts no new file or line."""
     expected, found = (_figures(each.log) | each.files for each in (clean, run))
-    findings = compare_named(expected, found)
+    findings = [each for each in compare_named(expected, found) if each.kind != "opaque"]
     return [str(each) for each in findings if each.kind != "repeated_lines" or not each.name.endswith(_APPENDED)]
 
 

@@ -98,6 +98,18 @@ def test_a_librarys_object_that_a_restore_pickles_otherwise_is_no_difference(tmp
     assert failures(files[:1], files[1]) == [] and "`mean`" in failures(files[:1], files[2])[0]
 
 
+def test_a_librarys_object_with_another_pickle_is_named(tmp_path):
+    files = []
+    for value in (1.0, 1.0, 2.0):
+        masked = np.ma.masked_array([value, 2.0], mask=[False, True])
+        (tmp_path / "a.pkl").write_bytes(pickle.dumps({"masked": masked, "nested": pickle.dumps({"masked": masked})}))
+        files.append(read(tmp_path))
+    assert compare_files(files[:1], files[1]) == []
+    assert [(each.kind, each.detail) for each in compare_files(files[:1], files[2])] == [
+        ("opaque", "`masked`, `nested.masked`")
+    ]
+
+
 def test_a_pickle_runs_nothing(tmp_path):
     class Harmful:
         def __reduce__(self):
