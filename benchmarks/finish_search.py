@@ -11,7 +11,7 @@ its next quorum, so both orders are tried, and the result that gets through the 
 One clean run suffices, and an eviction that the length of its pause does not explain is given a second try, so chance
 works in the rival's favor. Only that choice and torchft's run at its defaults need a quiet machine.
 
-**Aggressive** settings are two to eight steps long. They get one healthy run, which counts their evictions.
+**Aggressive** settings are two to twelve steps long. They get one healthy run, which counts their evictions.
 """
 
 from __future__ import annotations
@@ -38,17 +38,17 @@ from lmres.system.atomic_files import write_atomically
 SETTINGS_FILE = Path(__file__).with_name("finish_settings.json")
 SECONDS = (1.0, 2.0, 3.0, 4.0, 5.0, 7.0, 9.5, 10.5, 11.0, 12.0, 15.0)
 """The values that are tried for a safe timeout."""
-SHORTEST = {("torchft", "join"): 0.5, ("torchrun", "heartbeat"): 2.0}
+SHORTEST = {("torchft", "join"): 0.5, ("torchrun", "heartbeat"): OUTAGE_S + 2}
 """The timeouts with another shortest value. With a join timeout below the duration of a step, torchft's replicas keep
-leaving each other out once one has been late. ``c10d`` sends at most one heartbeat a second, and its group fails to
-form if that is also the timeout."""
+leaving each other out once one has been late. ``c10d``'s heartbeats are up to two seconds apart. It drops a late host
+for good without stopping its worker, so no healthy run shows that, but the group then cannot restart after a hang."""
 AGGRESSIVE = {
-    "torchrun": {"collective": 1.0, "heartbeat": 2.0},
+    "torchrun": {"collective": 1.0, "heartbeat": 3.0},
     "nvrx": {"collective": 1.0, "hang": 1.0},
     "torchft": {"collective": 0.5, "join": 0.5, "heartbeat": 0.5},
 }
 ORDERS = {
-    "torchrun": [{"collective": 10.5, "heartbeat": 2.0}],
+    "torchrun": [{"collective": 10.5, "heartbeat": 5.0}],
     "nvrx": [{"collective": 10.5, "hang": 11.0}],
     "torchft": [
         {"collective": 1.0, "join": 10.5, "heartbeat": 4.0},
