@@ -75,13 +75,13 @@ class Appends:
         self._held: set[str] = set()
         self._first_appends: dict[str, list[int]] = {}
         """For each file, the snapshot after which it was last appended to, and its size before the first append."""
-        self._cuts: dict[str, int] = {}
-        """For each file, the snapshot after which it was last cut."""
+        self._cut_after: dict[str, int] = {}
+        """For each file, the snapshot after which it was last cut. That stays so if the last range is put back."""
         self._unsettled: set[str] = set()
         """The files that lost steps may have extended, until that range is measured."""
         self._just_lost: set[str] = set()
         """The files whose last lost range is from the steps after the restored snapshot, until the next one."""
-        self._cut_ranges = Cuts(note.with_name(f"{note.name}-cuts")) if note else None
+        self._cuts = Cuts(note and note.with_name(f"{note.name}-cuts"))
 
     def restore(self, text: str, *, is_same_job: bool) -> None:
         """Continue from the result of ``encode`` in the restored snapshot."""
@@ -89,8 +89,7 @@ class Appends:
             self.snapshots, held, files = json.loads(text)
             self._files = {path: _File(*fields) for path, fields in files.items()}
             self._unsettled = set(held) if is_same_job else set()
-        if self._cut_ranges is not None:
-            self._cut_ranges.restore(self.snapshots)
+        self._cuts.restore(self.snapshots)
         if self._note is None or not self._note.exists():  # the lost steps ran on another host
             for path, file in self._files.items():
                 if is_same_job and not file.lost:
@@ -100,11 +99,11 @@ class Appends:
 
         appends, cuts = json.loads(self._note.read_bytes())
         self._first_appends = {path: each for path, each in appends.items() if each[0] >= self.snapshots}
-        self._cuts = {path: snapshot for path, snapshot in cuts.items() if snapshot >= self.snapshots}
+        self._cut_after = {path: snapshot for path, snapshot in cuts.items() if snapshot >= self.snapshots}
         for path, (_, size) in self._first_appends.items():
             self._files.setdefault(path, _File(size, is_appended=True))
             self._unsettled.add(path)
-        for file in filter(None, map(self._files.get, self._cuts)):
+        for file in filter(None, map(self._files.get, self._cut_after)):
             file.size -= sum(end - start for start, end in file.lost)
             file.lost = []
 
@@ -131,7 +130,7 @@ class Appends:
         if not file.is_appended:
             file.lost = []
             self._first_appends.pop(path, None)
-            self._forget_cut(path)
+            self._cuts.forget([path])
         elif path not in self._written:
             size = (stamp_of(path) or Stamp(0, 0)).size
             file.is_shared |= is_known and size != file.size and path not in self._held
@@ -143,13 +142,9 @@ class Appends:
     def forget(self, path: str) -> None:
         self._files.pop(path, None)
         self._first_appends.pop(path, None)
-        self._cuts.pop(path, None)
+        self._cut_after.pop(path, None)
         self._written.discard(path)
-        self._forget_cut(path)
-
-    def _forget_cut(self, path: str) -> None:
-        if self._cut_ranges is not None:
-            self._cut_ranges.forget([path])
+        self._cuts.forget([path])
 
     def move(self, old: str, new: str) -> None:
         """Follow the files below ``old`` to their copies below ``new``."""
@@ -159,8 +154,7 @@ class Appends:
                 if path in paths:
                     paths.remove(path)
                     paths.add(new + path[len(old) :])
-        if self._cut_ranges is not None:
-            self._cut_ranges.copy(old, new)
+        self._cuts.copy(old, new)
 
     def _file(self, path: str) -> _File:
         file = self._files.pop(path, None) or _File()
@@ -172,7 +166,7 @@ class Appends:
     def _write_note(self) -> None:
         if self._note is not None:
             with contextlib.suppress(OSError):  # the state directory is full or gone, and nothing will be cut
-                write_atomically(self._note, json.dumps([self._first_appends, self._cuts]).encode())
+                write_atomically(self._note, json.dumps([self._first_appends, self._cut_after]).encode())
 
     def encode(self, is_open: Callable[[str], bool]) -> str:
         """Measure the files for a snapshot, and return what it must store."""
@@ -193,7 +187,7 @@ class Appends:
     def end_setup(self, is_read: Callable[[str], bool]) -> None:
         """Measure what lost steps have appended, and cut it where the program is known to read it."""
         for path in list(self._files):
-            if is_read(path) or path in self._cuts:
+            if is_read(path) or path in self._cut_after:
                 self.cut(path)
             self._settle(path)
             self._measure(path)
@@ -214,11 +208,11 @@ class Appends:
         ranges, file.lost = file.lost, []
         snapshot = self.snapshots if path in self._just_lost else None
         self._just_lost.discard(path)
-        if not ranges or self._cut_ranges is None or file.is_shared or self._is_written_by_others(path):
+        if not ranges or file.is_shared or self._is_written_by_others(path):
             return
-        if self._cut_ranges.cut(path, ranges, snapshot):
+        if self._cuts.cut(path, ranges, snapshot):
             self._measure(path)
-            self._cuts[path] = self.snapshots
+            self._cut_after[path] = self.snapshots
             self._write_note()
 
     def keep_lost_steps(self) -> list[str]:
@@ -227,7 +221,7 @@ class Appends:
             del file.lost[-1:]
         self._just_lost = set()
         self._unsettled = set()
-        paths = self._cut_ranges.undo() if self._cut_ranges is not None else []
+        paths = self._cuts.undo()
         for path in self._files.keys() & paths:
             self._measure(path)
         return paths

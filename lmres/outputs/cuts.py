@@ -1,5 +1,6 @@
 """Take ranges out of a file, and put back those of steps that are not repeated after all."""
 
+import contextlib
 import json
 import os
 import shutil
@@ -29,21 +30,23 @@ class Cuts:
         note: The file on this host through which they reach the next process. The ranges are kept beside it.
     """
 
-    def __init__(self, note: Path) -> None:
+    def __init__(self, note: Path | None) -> None:
         self._note = note
         self._cuts: dict[str, _Cut] = {}
 
     def restore(self, snapshot: int) -> None:
         """Find the cuts that earlier attempts to resume from this snapshot have made."""
-        if self._note.exists():
+        if self._note is not None and self._note.exists():
             cuts = {path: _Cut(*fields) for path, fields in json.loads(self._note.read_bytes()).items()}
             self._cuts = {path: cut for path, cut in cuts.items() if cut.snapshot == snapshot}
 
     def cut(self, path: str, ranges: list[list[int]], snapshot: int | None) -> bool:
-        """Move ranges of a file to the state directory. Return False if something else has shortened the file.
+        """Move ranges of a file to the state directory. Return False if there is none, or the file is too short.
 
         ``snapshot`` is given if the last range is from the steps after the restored snapshot, and is its number.
         """
+        if self._note is None:
+            return False
         self._note.parent.mkdir(mode=0o700, exist_ok=True)
         with open(path, "r+b") as output, tempfile.TemporaryFile(dir=self._note.parent) as rest:
             if ranges[-1][1] > os.fstat(output.fileno()).st_size:
@@ -59,7 +62,7 @@ class Cuts:
             earlier = self._cuts.get(path)  # a repetition of the steps may have got less far
             if snapshot is not None and (earlier is None or earlier.length <= length):
                 self._cuts[path] = _Cut(snapshot, ranges[0][0] + rest.tell(), length, kept_path)
-                self._write_note()
+                write_atomically(self._note, json.dumps(self._cuts).encode())
             _rewrite_from(output, ranges[0][0], rest)
         write_log_line(f"lmres: the program reads {path}, so what lost steps have appended was moved to {kept_path}")
         return True
@@ -67,12 +70,14 @@ class Cuts:
     def undo(self) -> list[str]:
         """Put back what the steps after the restored snapshot had appended, and return these files."""
         paths = list(filter(os.path.isfile, self._cuts))
-        for path in {Path(path).stat().st_ino: path for path in paths}.values():  # a copy can be a link
+        for index, path in enumerate(paths):
+            if any(map(Path(path).samefile, paths[:index])):  # a copy can be a link
+                continue
             cut = self._cuts[path]
             with (
                 open(path, "r+b") as output,
                 open(cut.kept_path, "rb") as kept,
-                tempfile.TemporaryFile(dir=self._note.parent) as rest,
+                tempfile.TemporaryFile(dir=Path(cut.kept_path).parent) as rest,
             ):
                 kept.seek(-cut.length, os.SEEK_END)
                 shutil.copyfileobj(kept, rest)
@@ -86,12 +91,11 @@ class Cuts:
         self._cuts |= {new + path[len(old) :]: cut for path, cut in self._cuts.items() if is_within(path, old)}
 
     def forget(self, paths: Collection[str]) -> None:
-        if self._cuts.keys() & paths:
+        if self._note is not None and self._cuts.keys() & paths:
             self._cuts = {path: cut for path, cut in self._cuts.items() if path not in paths}
-            self._write_note()
-
-    def _write_note(self) -> None:
-        write_atomically(self._note, json.dumps(self._cuts).encode())
+            self._note.unlink(missing_ok=True)  # an outdated note would put old lines into a new file
+            with contextlib.suppress(OSError):  # the state directory is full or gone, and nothing will be put back
+                write_atomically(self._note, json.dumps(self._cuts).encode())
 
 
 def _rewrite_from(output: IO[bytes], position: int, head: IO[bytes]) -> None:

@@ -196,7 +196,8 @@ if not os.path.exists('last.pt'): {save.format(0)}
 model.load_state_dict(saved[0]); optimizer.load_state_dict(saved[1]); del saved
 if start: weight = float({weight}); model.module.register_buffer('no_snapshot_removes_this', torch.ones(1))"""
     epoch = f"""
-with open('labels', 'a') as file: file.write(f'{{epoch}}\\n')
+os.replace('last.pt', 'previous.pt')
+with open('labels', 'a') as file: print(torch.load('previous.pt')[2] // 10 + 1, file=file)
 del file
 weight = float(len(Path('labels').read_text().split()))
 {save.format("10 * epoch")}
