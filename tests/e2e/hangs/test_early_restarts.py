@@ -38,7 +38,7 @@ def assert_no_node_is_charged(run):
     assert charges == [(0, run.cluster.max_restarts)] * 2
 
 
-@pytest.mark.timeout(600)
+@pytest.mark.timeout(1200)
 @pytest.mark.parametrize("case", HANGS)
 def test_a_hang_is_found_long_before_its_timeout(tmp_path, case, record_property):
     how, _, start_method = case.partition("-")
@@ -47,6 +47,7 @@ def test_a_hang_is_found_long_before_its_timeout(tmp_path, case, record_property
         a, b = run.cluster.form("a", "b")
         (recovery,) = wait_until("the recovery", lambda: b.events("recovery_completed"), 400)
         assert_no_node_is_charged(run)
+        a.wait_exit(600)  # with "spawn", the loader's workers import torch again for each validation
         run.reference = (PROGRAM, how, "none")
         run.assert_bitwise()
         (hang,) = a.events("fault_detected", failure_class="hang")
