@@ -107,13 +107,12 @@ class Workspace:
     def outputs(self, ignored: Sequence[str]) -> dict[str, Output]:
         """Return what the last run has changed, oldest first, except for the files that match ``ignored``."""
         outputs = {}
-        for original, path in self._changes():
+        # Reading a database can change its time, because SQLite then merges the log that a killed process has left.
+        changes = [(original, path, path.lstat().st_mtime if path else 0.0) for original, path in self._changes()]
+        for original, path, modified_s in changes:
             name = self._shown_name(original)
             if _is_result(original) and not any(fnmatch(name, each) or fnmatch(name, f"{each}/*") for each in ignored):
-                if path is None:
-                    outputs[name] = Output({"": "deleted"}, 0.0)
-                else:
-                    outputs[name] = Output(read_content(path), path.lstat().st_mtime)
+                outputs[name] = Output(read_content(path) if path else {"": "deleted"}, modified_s)
         return dict(sorted(outputs.items(), key=lambda item: item[1].modified_s))
 
     def _changes(self) -> Iterator[Change]:

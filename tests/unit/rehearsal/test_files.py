@@ -5,6 +5,7 @@ import contextlib
 import gzip
 import os
 import pickle
+import shutil
 import sqlite3
 import zipfile
 
@@ -14,6 +15,7 @@ import torch
 
 from lmres.rehearsal.contents import read_content
 from lmres.rehearsal.files import FAILURES, compare_files
+from lmres.rehearsal.workspace import Workspace
 
 
 def execute(out, statement):
@@ -175,3 +177,18 @@ def test_a_checkpoint_that_a_signal_caused_is_no_difference_but_one_that_was_not
     assert failures([reference], {"step-10.pt": {"w": "10"}} | reference) == [
         "step-10.pt: a run without faults does not leave it"
     ]
+
+
+def test_the_database_of_a_killed_process_keeps_its_age(tmp_path):
+    workspace = Workspace(tmp_path / "logs", tmp_path / "tmp")
+    workspace.folder.mkdir()
+    workspace.reset()
+    out = workspace.folder / "folder"
+    with contextlib.closing(sqlite3.connect(tmp_path / "steps.db", isolation_level=None)) as database:
+        database.executescript("pragma journal_mode=wal; create table steps (step); insert into steps values (1)")
+        for name in ("steps.db", "steps.db-wal"):
+            os.utime(shutil.copy(tmp_path / name, out), (1, 1))
+    (out / "later.txt").touch()
+    os.utime(out / "later.txt", (2, 2))
+    found = [(output.modified_s, output.content) for output in workspace.outputs([]).values()]
+    assert found[0] == (1, ["steps: step 1"]) and len(found) == 2
