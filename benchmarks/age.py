@@ -12,7 +12,7 @@ have their age, and then wait. The two workers of a program are killed in turns.
 The program asks for a capture shortly before each kill (``programs/aging.py``), since tiny steps are captured only once
 in thousands. Each recovery must have the level ``exact``; ``verified`` says what was compared.
 
-The frameworks run in ``.venv/frameworks``, which ``tests/run.sh --all frameworks`` makes.
+The frameworks run in ``.venv/frameworks``, which ``tests/run.sh --release frameworks`` makes.
 """
 
 from __future__ import annotations

@@ -15,7 +15,7 @@ its first step. Each kill then has its own run with one worker, and comes as soo
 
 torchtune's recipe and litgpt have one worker, because they shard only on GPUs. The others have two agents with one
 worker each. ``torch.compile`` is off. The trainers run in ``.venv/frameworks`` and ``.venv/trainers``, which
-``tests/run.sh --all corpus`` makes. Run nothing else on the machine.
+``tests/run.sh --release corpus`` makes. Run nothing else on the machine.
 """
 
 from __future__ import annotations

@@ -25,6 +25,9 @@ pytest.register_assert_rewrite(
 def pytest_configure(config: pytest.Config) -> None:
     for name, holds in parts.PARTS.items():
         config.addinivalue_line("markers", f"{name}: {holds}")
+    config.addinivalue_line("markers", "default: in the default check, although it is not a quick test")
+    config.addinivalue_line("markers", "slow: not in the default check, whatever its folder and its other markers")
+    config.addinivalue_line("markers", "drawn: a soak runs it with other cases; see support/drawn.py")
     config.addinivalue_line("markers", "alone: a test of detection, beside which no other test may run")
     config.addinivalue_line(
         "markers", "gpus(count): a case of the simulated device that also runs on so many real GPUs"
@@ -44,6 +47,8 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
         item.add_marker(parts.part_of(item.nodeid))
         if item.nodeid.startswith(("tests/e2e/", "tests/stories/")):
             item.add_marker("e2e")
+        if getattr(getattr(item, "function", None), "is_hypothesis_test", False):
+            item.add_marker("drawn")
         if parts.runs_alone(item.nodeid):
             item.add_marker("alone")
         if reason := why_skipped(item.nodeid.removeprefix("tests/")):

@@ -53,23 +53,23 @@ class Environment:
 
 ENVIRONMENTS = {
     "oldest": Environment("3.10", MIN_TORCH_VERSION),
+    "newest": Environment("3.12", ""),
     "pinned": Environment("3.11", PINNED),
     "pinned_cuda": Environment("3.11", PINNED, is_exact=True),
     "conda": Environment("3.13", "2.14", is_conda=True),
     "recent": Environment("3.13", "2.15"),
     "python314": Environment("3.14", "2.16"),
     "python315": Environment("3.15", "2.16"),
-    "newest": Environment("3.12", ""),
 }
-"""Those of the part ``matrix``."""
+"""Those of the part ``matrix``. The release check has the first two, and a soak draws from all."""
 OTHERS = {"current_frameworks": Environment("3.12", "2.16", more="frameworks_current")}
 
 LAYERS = {
-    "frameworks": ("", {"agents", "corpus", "frameworks", "modes", "slurm", "trainers"}),
+    "frameworks": ("", {"agents", "corpus", "drawn_programs", "frameworks", "modes", "slurm", "trainers"}),
     "lora": ("frameworks", {"modes"}),
     "torchao": ("", {"agents"}),
-    "trackers": ("", {"agents"}),
-    "libraries": ("frameworks", {"corpus", "trainers"}),
+    "trackers": ("", {"agents", "drawn_programs"}),
+    "libraries": ("frameworks", {"corpus", "drawn_programs", "trainers"}),
     "trainers": ("libraries", {"trainers"}),
 }
 """For each, the layer below it and the parts that need it. ``tests/requirements/NAME.txt`` has its packages, and

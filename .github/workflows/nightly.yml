@@ -1,4 +1,4 @@
-# Every test, in shards of less than an hour. Each night runs a seventh of the shards; a manual start runs all of them.
+# Cases that are drawn from a new seed each night.
 name: Nightly
 
 on:
@@ -10,31 +10,7 @@ permissions:
   contents: read
 
 jobs:
-  choose:
-    runs-on: ubuntu-24.04
-    timeout-minutes: 5
-    outputs:
-      shards: ${{ steps.choose.outputs.shards }}
-    steps:
-      - uses: actions/checkout@v5
-        with:
-          persist-credentials: false
-      - id: choose
-        name: Choose the shards
-        run: |
-          night=()
-          if [[ $GITHUB_EVENT_NAME == schedule ]]; then
-              night=("$(($(date +%s) / 86400))")
-          fi
-          shards=$(python3 -m tests.check.shards "${night[@]}")
-          echo "shards=$shards" >>"$GITHUB_OUTPUT"
-
   tests:
-    needs: choose
-    strategy:
-      fail-fast: false
-      matrix:
-        arguments: ${{ fromJSON(needs.choose.outputs.shards) }}
     uses: ./.github/workflows/run.yml
     with:
-      arguments: ${{ matrix.arguments }}
+      arguments: --soak 120

@@ -11,7 +11,7 @@ on:
       timeout-minutes:
         description: Time limit of the job. Hosted runners allow at most 360 minutes
         type: number
-        default: 150
+        default: 360
 
 permissions:
   contents: read
@@ -29,6 +29,7 @@ jobs:
       # The CPU build of torch saves about 5 GB of disk space per environment. uv must search both indexes, as pip does.
       PIP_EXTRA_INDEX_URL: https://download.pytorch.org/whl/cpu
       UV_INDEX_STRATEGY: unsafe-best-match
+      LMRES_TESTS_STATE: /tmp/check
     steps:
       - uses: actions/checkout@v5
         with:
@@ -42,5 +43,11 @@ jobs:
         env:
           ARGUMENTS: ${{ inputs.arguments }}
         run: |
+          git config --global --add safe.directory "$GITHUB_WORKSPACE"
           read -ra arguments <<<"$ARGUMENTS"
           .ci/run "${arguments[@]}"
+      - uses: actions/upload-artifact@v6
+        if: always()
+        with:
+          name: results
+          path: /tmp/check/results

@@ -20,7 +20,7 @@ from pathlib import Path
 
 PACKAGE = Path(__file__).parents[2] / "lmres"
 LEAST_PERCENT, LEAST_PERCENT_OF_A_PACKAGE = 90, 80
-"""Under ``--all``."""
+"""Under ``--release``."""
 
 DISTURBED = {
     "tests/contract/store/test_tcp_server.py::test_the_server_does_not_import_torch": "sees the open file of the marks",

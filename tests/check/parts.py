@@ -28,6 +28,7 @@ PARTS = {
     "current_frameworks": "Megatron Core and TorchTitan in versions that need Python 3.12",
     "corpus": "the programs of tests/corpus, also those of other libraries, each with a failure",
     "trainers": "the public trainers of the corpus, such as torchtune and Composer, each with a failure",
+    "drawn_programs": "generated programs of any seed, with the libraries that they use",
     "modes": "frameworks that lose a worker and then a node, or that compute wrong results",
     "matrix": "kills in both modes with other versions of torch and Python, and with conda's; installs about 20 GB",
     "install": "the wheel, the sdist and a git URL, each installed into a new environment; needs a package index",
@@ -53,6 +54,7 @@ NEEDS = {
     "generated/objects/test_objects.py": "corpus",
     "generated/objects/test_objects.py::test_the_table_of_a_tracker_has_all_rows": "agents",
     "generated/quorum/test_seeds.py": "stories",
+    "generated/test_seeds.py::test_a_drawn_program_ends_right_or_stops_rightly": "drawn_programs",
     "generated/test_seeds.py": "stories",
     "e2e/frameworks/test_every_mode.py": "modes",
     "e2e/frameworks/test_recipes.py": "modes",
@@ -160,12 +162,14 @@ def part_of(test: str) -> str:
     return FOLDERS[max(folders, key=len)] if folders else "quick"
 
 
-def first_check(test: str) -> str:
-    """Return the check of a test that ``tests/seconds.txt`` does not have yet."""
-    part = part_of(test)
-    if part in ("source", "quick", "seeds", "contracts", "stories"):
-        return "default"
-    return "all" if part in ("current_frameworks", "kubernetes", "matrix", "modes", "size", "trainers") else "full"
+def file_of(test: str) -> str:
+    return test.partition("::")[0]
+
+
+def can_have_default_tests(file: str) -> bool:
+    """Return whether the default check must collect a file. Collecting all would take it a minute longer."""
+    text = (ROOT / file).read_text(encoding="utf-8")
+    return part_of(file) in ("source", "quick") or "mark.default" in text or "in_default=" in text
 
 
 def runs_alone(test: str) -> bool:

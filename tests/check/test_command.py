@@ -8,7 +8,6 @@ import sys
 
 import pytest
 
-from tests.check import journal
 from tests.check.parts import ROOT
 
 SOURCE = '''"""A module."""
@@ -20,14 +19,21 @@ def unused():
     return 1
 '''
 TESTS = """
-import subprocess, sys
+import pytest, subprocess, sys
 def test_good():
     assert subprocess.run([sys.executable, "-c", "import lmres; lmres.die()"]).returncode == -9
 def test_bad():
     assert "mended" == "broken"
+@pytest.mark.slow
 def test_slow():
     pass
 """
+
+
+def commit(folder):
+    identity = "-c user.name=test -c user.email=test@example.org"
+    script = f"git init -q && git add -A && git {identity} commit -qm step && git rev-parse HEAD"
+    return subprocess.check_output(script, shell=True, cwd=folder, text=True, timeout=60).strip()
 
 
 @pytest.fixture
@@ -36,39 +42,92 @@ def check(tmp_path):
     shutil.copytree(ROOT / "tests/check", tmp_path / "tests/check", ignore=shutil.ignore_patterns("test_*"))
     files = {
         "lmres/__init__.py": SOURCE,
+        ".gitignore": "__pycache__\n.pytest_cache\n/state\n/tmp\n",
         "pytest.ini": "[pytest]\naddopts = -q\n",
         "tests/__init__.py": "",
         "tests/conftest.py": "def pytest_itemcollected(item):\n    item.add_marker('quick')\n",
         "tests/e2e/frameworks/test_every_mode.py": "",
         "tests/environments.py": "def prepare(parts):\n    print('layers of', *sorted({*parts.values()}))\n",
-        "tests/seconds.txt": "tests/test_a.py\n  full 9 1 test_slow\n  default 1 1 test_gone\n",
+        "tests/support/drawn.py": (ROOT / "tests/support/drawn.py").read_text(),
         "tests/test_a.py": TESTS,
     }
     for name, text in files.items():
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / name).write_text(text)
+    commit(tmp_path)
     own = {"LMRES_TESTS_STATE": str(tmp_path / "state"), "JOBS": "0", "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
     (tmp_path / "tmp").mkdir()
     own["TMPDIR"] = str(tmp_path / "tmp")
-    env = {**{k: v for k, v in os.environ.items() if k != "REPORTS"}, **own, "PYTEST_PLUGINS": "xdist.plugin"}
+    env = {
+        **{k: v for k, v in os.environ.items() if k not in ("REPORTS", "LMRES_TESTS_SEED")},
+        **own,
+        "PYTEST_PLUGINS": "xdist.plugin",
+    }
 
     def run(*words, **more):
         command = [sys.executable, "-m", "tests.check", *words]
         how = {"capture_output": True, "text": True, "timeout": 120}
         done = subprocess.run(command, cwd=tmp_path, env=env | more, check=False, **how)
-        return done.returncode, (done.stdout or done.stderr).splitlines()[-1], done.stdout
+        return done.returncode, (done.stderr or done.stdout).splitlines()[-1], done.stdout
 
     return run
 
 
+@pytest.mark.slow
 def test_after_an_edit_only_what_has_failed_runs_again(check, tmp_path):
     assert check()[:2] == (1, "total: 1 passed, 1 failed, 0 skipped")
     assert check("--failed")[:2] == (1, "total: 0 passed, 1 failed, 0 skipped")
     (tmp_path / "tests/test_a.py").write_text(TESTS.replace('"broken"', "'mended'  # now"))
     assert check("--failed")[:2] == (0, "total: 1 passed, 0 failed, 0 skipped")
-    code, last, printed = check("--continue")
-    assert (code, last) == (0, "total: 2 passed, 0 failed, 0 skipped") and "= 2 passed" not in printed
-    assert check("--full", "-k", "good")[0] == 64
+    assert check("--release", "-k", "good")[0] == 64
+
+
+@pytest.mark.slow
+def test_a_release_continues_and_needs_a_pass_of_each_test_on_its_commit(check, tmp_path):
+    (tmp_path / "tests/test_a.py").write_text(TESTS.replace('"broken"', '__import__("os").environ.get("WORD")'))
+    code, message, _ = check("--release")
+    assert code == 1 and "not committed" in message
+    first = commit(tmp_path)
+    assert check("--release")[:2] == (1, "total: 2 passed, 1 failed, 0 skipped")
+    code, last, printed = check("--release", WORD="mended")
+    assert (code, last) == (0, "total: 2 passed, 1 flaky, 0 failed, 0 skipped")
+    assert "1 of 3 tests are left" in printed and "flaky: tests/test_a.py::test_bad" in printed and first in printed
+    assert check("--verdict")[0] == 0
+
+    (tmp_path / "tests/test_b.py").write_text("def test_new():\n    pass\n")
+    assert check("tests/test_b.py")[0] == 0
+    commit(tmp_path)
+    assert "4 of 4 tests have no pass" in check("--verdict")[2]
+    code, _, printed = check("--verdict", "--since", first)
+    assert code == 1 and "1 of 4 tests have no pass" in printed
+    assert check("--release", "--since", first)[:2] == (0, "total: 3 passed, 1 flaky, 0 failed, 0 skipped")
+    assert "expected a commit" in check("--verdict", "--since", "nothing")[1]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("reason", "outcome", "codes"),
+    [("refused: by a guard", "skipped", [0, 0]), ("apt-get install x", "missing", [0, 1]), ("later", "failed", [1, 1])],
+)
+def test_only_a_listed_skip_is_enough_for_a_release(check, tmp_path, reason, outcome, codes):
+    (tmp_path / "tests/test_a.py").write_text(f"import pytest\ndef test_skips():\n    pytest.skip({reason!r})\n")
+    commit(tmp_path)
+    found = [check(), check("--release")]
+    assert [code for code, _, _ in found] == codes and all(f"1 {outcome}" in last for _, last, _ in found)
+
+
+@pytest.mark.slow
+def test_a_soak_draws_new_cases_and_prints_how_to_repeat_a_failure(check, tmp_path):
+    (tmp_path / "tests/test_a.py").write_text(
+        "import pytest\nfrom tests.support import drawn\n"
+        "@pytest.mark.parametrize('seed', drawn.seeds(3))\ndef test_small(seed):\n    assert seed < 3\n"
+    )
+    assert check()[:2] == (0, "total: 3 passed, 0 failed, 0 skipped")
+    code, _, printed = check("--soak", "0.5")
+    seed, test = re.search(r"LMRES_TESTS_SEED=(\d+) bash tests/run.sh '(.*)'", printed).groups()
+    assert code == 1
+    assert check(test, LMRES_TESTS_SEED=seed)[:2] == (1, "total: 0 passed, 1 failed, 0 skipped")
+    assert "0 tests or files have failed" in check("--failed")[2]
 
 
 def test_a_check_removes_its_temporary_files_unless_it_fails(check, tmp_path):
@@ -90,64 +149,19 @@ def test_a_check_removes_its_temporary_files_unless_it_fails(check, tmp_path):
     assert list(kept.glob("*/cache")) and list(kept.glob("*/test_litters0/agent.log"))
 
 
-def test_seconds_are_renewed_and_a_killed_process_counts_for_the_coverage(check, tmp_path):
-    code, last, printed = check("--all", "--renew", "--coverage")
+@pytest.mark.slow
+def test_a_killed_process_counts_for_the_coverage(check, tmp_path):
+    code, last, printed = check("--release", "--coverage")
     assert (code, last) == (1, "total: 2 passed, 1 failed, 0 skipped") and "80.0 %  FAILED" in printed
     assert (tmp_path / "state/not-run.txt").read_text().endswith("lmres/__init__.py:7\n")
     assert not list((tmp_path / "lmres").rglob("*.pyc"))
-    rows = [line.split() for line in (tmp_path / "tests/seconds.txt").read_text().splitlines() if line[:1] == " "]
-    assert [(row[0], row[3]) for row in rows] == [
-        ("default", "test_good"),
-        ("default", "test_bad"),
-        ("full", "test_slow"),
-    ]
-    assert float(rows[0][1]) > 0 and float(rows[2][1]) < 9
 
 
-def test_shards_run_each_test_once_and_install_only_their_own_layers(check, tmp_path):
-    (tmp_path / "tests/e2e/frameworks/test_every_mode.py").write_text("def test_framework():\n    pass\n")
-    outputs = [check("--all", "--shard", f"{number}/2")[2] for number in (1, 2)]
-    counts = [sum(map(int, re.findall(r"\d+", output.splitlines()[-1]))) for output in outputs]
-    assert min(counts) > 0 and sum(counts) == len(journal.read(tmp_path / "state/journal")) == 4
-    for output in outputs:
-        assert ("layers of modes" in output) == ("every_mode.py ." in output)
-    assert check("--shard", "1/2")[0] == 64
-
-
-def test_each_runs_the_quickest_case_of_the_functions_that_the_gate_leaves_out(check, tmp_path):
-    cases = "import pytest\n@pytest.mark.parametrize('n', [1, 2])\ndef test_{}(n):\n    assert n == 2\n"
-    (tmp_path / "tests/test_b.py").write_text(cases.format("rare") + cases.format("covered"))
-    (tmp_path / "tests/seconds.txt").write_text(
-        "tests/test_b.py\n  all 9 1 test_rare[1]\n  all 5 1 test_rare[2]\n"
-        "  all 1 1 test_covered[1]\n  full 9 1 test_covered[2]\n"
-    )
-    assert check("--each")[:2] == (0, "total: 1 passed, 0 failed, 0 skipped")
-    code, last, printed = check("--each", "--continue")
-    assert (code, last) == (0, "total: 1 passed, 0 failed, 0 skipped") and "test_b.py ." not in printed
-
-
-def test_a_feature_runs_its_own_tests_of_every_check(check, tmp_path):
+def test_a_feature_runs_its_own_tests_also_the_slow_ones(check, tmp_path):
     (tmp_path / "tests/e2e/hangs").mkdir()
-    (tmp_path / "tests/e2e/hangs/test_b.py").write_text("def test_new():\n    pass\ndef test_rare():\n    pass\n")
-    (tmp_path / "tests/seconds.txt").write_text(
-        "tests/e2e/hangs/test_b.py\n  full 180 1 test_new\n  all ~360 1 test_rare\n"
+    (tmp_path / "tests/e2e/hangs/test_b.py").write_text(
+        "import pytest\n@pytest.mark.slow\ndef test_rare():\n    pass\n"
     )
-    assert check("--feature", "hangs")[:2] == (0, "total: 2 passed, 0 failed, 0 skipped")
-    assert check("--feature", "hangs", "--full")[:2] == (0, "total: 1 passed, 0 failed, 0 skipped")
-    assert re.search(r"^hangs +3\.0 +1\.0 ", check("--features")[2], re.MULTILINE)
+    assert check("--feature", "hangs")[:2] == (0, "total: 1 passed, 0 failed, 0 skipped")
     code, message, _ = check("--feature", "hang")
     assert code == 64 and "hangs" in message
-
-
-def test_a_single_test_is_measured_beside_copies_of_itself_which_must_all_pass(check, tmp_path):
-    (tmp_path / "tests/test_b.py").write_text(
-        "import os, pathlib\n"
-        "def test_new():\n"
-        "    pathlib.Path(os.environ['PYTEST_XDIST_WORKER']).touch()\n"
-        "def test_flaky():\n"
-        "    assert os.environ['PYTEST_XDIST_WORKER'] != 'gw0'\n"
-    )
-    assert check("--renew", "tests/test_b.py", JOBS="2")[:2] == (1, "total: 1 passed, 1 failed, 0 skipped")
-    assert len(list(tmp_path.glob("gw?"))) == 2
-    recorded = (tmp_path / "tests/seconds.txt").read_text()
-    assert re.search(r" [\d.]+ +1  test_new", recorded) and re.search(r"~0.00 +1  test_flaky", recorded)

@@ -17,19 +17,19 @@ def test_an_entry_names_what_exists(entry):
 
 
 @pytest.mark.parametrize(
-    ("test", "part", "check"),
+    ("test", "part"),
     [
-        ("tests/new_folder/test_new.py::test_new", "quick", "default"),
-        ("tests/contract/test_new.py::test_new[e2e/a::b]", "contracts", "default"),
-        ("tests/e2e/test_new.py::test_new", "agents", "full"),
-        ("tests/e2e/recipes/test_recipes.py::test_new", "namespaces", "full"),
-        ("tests/e2e/recipes/test_recipes.py::test_three_jobs_with_a_time_limit_end_like_one[x]", "slurm", "full"),
-        ("tests/e2e/packaging/test_matrix.py::test_new", "matrix", "all"),
-        ("tests/corpus/test_all.py::test_a_trainer_is_as_good_as_expected[x]", "trainers", "all"),
+        ("tests/new_folder/test_new.py::test_new", "quick"),
+        ("tests/contract/test_new.py::test_new[e2e/a::b]", "contracts"),
+        ("tests/e2e/test_new.py::test_new", "agents"),
+        ("tests/e2e/recipes/test_recipes.py::test_new", "namespaces"),
+        ("tests/e2e/recipes/test_recipes.py::test_three_jobs_with_a_time_limit_end_like_one[x]", "slurm"),
+        ("tests/e2e/packaging/test_matrix.py::test_new", "matrix"),
+        ("tests/corpus/test_all.py::test_a_trainer_is_as_good_as_expected[x]", "trainers"),
     ],
 )
-def test_the_part_and_the_check_of_a_new_test(test, part, check):
-    assert (parts.part_of(test), parts.first_check(test)) == (part, check)
+def test_the_part_of_a_new_test(test, part):
+    assert parts.part_of(test) == part
 
 
 def test_the_simulated_device_knows_the_pinned_torch() -> None:

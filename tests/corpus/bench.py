@@ -37,7 +37,7 @@ def python_of(row: Row) -> Path:
     python = Path(sys.prefix, row.python, "bin", "python") if row.python else Path(sys.executable)
     if not python.exists():
         part = "trainers" if row.python == "trainers" else "corpus"
-        raise Missing(f"needs the environment {row.python}, which tests/run.sh --all {part} builds")
+        raise Missing(f"needs the environment {row.python}, which tests/run.sh --release {part} builds")
     return python
 
 

@@ -7,6 +7,7 @@ import pytest
 from tests.corpus.bench import Bench
 from tests.corpus.rows import ROWS
 from tests.corpus.ways import run
+from tests.support import drawn
 
 BY_NAME = {row.name: row for row in ROWS if row.group != "trainers"}
 QUICK = ("small/epochs x2", "failing/framework_ema")
@@ -36,11 +37,10 @@ def test_a_typical_row(bench: Bench, name: str) -> None:
     check(bench, name, seed=1)
 
 
-@pytest.mark.timeout(3600)
-@pytest.mark.parametrize("name", BY_NAME)
-def test_a_row_under_three_seeds(bench: Bench, name: str) -> None:
-    for seed in (1, 2, 3):
-        check(bench, name, seed=seed)
+@pytest.mark.timeout(1800)
+@pytest.mark.parametrize("name", drawn.cases(list(BY_NAME), 10))
+def test_a_drawn_row(bench: Bench, name: str) -> None:
+    check(bench, name, seed=drawn.SEED or 2)
 
 
 def check(bench: Bench, name: str, *, seed: int) -> None:

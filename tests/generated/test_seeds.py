@@ -10,16 +10,25 @@ from tests.generated.case import CHECKPOINTS, OWN_FAULT, Job, clean_job, describ
 from tests.generated.choices import AXES, PLAIN, draw
 from tests.generated.objects.classes import CLASSES
 from tests.generated.runner import STRUCK, Runner, Shell
+from tests.support import drawn
 
 SEEDS = (505, 24)
 """A setup that clears its folder, two optimizers and early stopping, with a killed worker; and an incomplete checkpoint
 on SIGTERM, a validation loader and the automatic interval, with a next job."""
 
 
+@pytest.mark.default
 @pytest.mark.parametrize("seed", SEEDS)
 def test_a_program_ends_like_a_run_without_lmres(tmp_path, seed):
     assert not draw(seed).origin.layer, "the default check installs no layer"
     ends_like_a_clean_run(draw(seed), tmp_path)
+
+
+@pytest.mark.parametrize("seed", drawn.seeds(12))
+def test_a_drawn_program_ends_right_or_stops_rightly(tmp_path, seed):
+    program = draw(seed)
+    result = Runner(origins=[program.origin]).run(program, tmp_path)
+    assert result.outcome in ("equal", "stopped"), f"{result}\n{describe(program, tmp_path)}"
 
 
 @pytest.mark.parametrize("form", ["two_calls", "declared"])

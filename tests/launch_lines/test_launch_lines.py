@@ -76,6 +76,7 @@ def test_the_table_has_enough_different_lines():
     assert len(LINES) >= MIN_LINES
 
 
+@pytest.mark.slow
 def test_all_tasks_train_together_without_the_prefix(outcomes):
     """Check the table itself. The other tests rely on each line forming exactly one group."""
     for name, result in outcomes.items():
@@ -83,6 +84,7 @@ def test_all_tasks_train_together_without_the_prefix(outcomes):
         assert [group.training_nodes for group in groups] == [len(result.default)], name
 
 
+@pytest.mark.slow
 def test_refusals_are_rare_and_say_what_to_change(outcomes):
     refused = [name for name, result in outcomes.items() if result.refusals]
     assert len(refused) <= MAX_REFUSALS, refused

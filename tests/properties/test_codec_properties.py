@@ -6,6 +6,7 @@ import string
 import typing
 from typing import Any
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -64,6 +65,7 @@ def records(kind: type) -> st.SearchStrategy[Any]:
     return st.builds(kind, **{name: values(hint) for name, hint in typing.get_type_hints(kind).items()})
 
 
+@pytest.mark.slow
 @settings(max_examples=150)
 @given(st.data())
 def test_round_trip(data: st.DataObject) -> None:
@@ -91,6 +93,7 @@ def test_junk(kind: type, text: str) -> None:
     refused_or_read(kind, text)
 
 
+@pytest.mark.slow
 @settings(max_examples=300)
 @given(st.data())
 def test_one_field_is_junk(data: st.DataObject) -> None:

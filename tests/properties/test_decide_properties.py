@@ -4,6 +4,7 @@ records were read, and a plan that follows keeps the rules."""
 from dataclasses import replace
 from typing import Any
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -225,6 +226,7 @@ def entries_of(config: tuple[str, Any], records: list[tuple[str, Any]]) -> list[
     return list(found.values())
 
 
+@pytest.mark.slow
 @settings(max_examples=400)
 @given(configs(), RECORDS, POLICIES, OBSERVED, st.booleans(), st.randoms(use_true_random=False))
 def test_decide(

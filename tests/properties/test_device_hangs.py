@@ -2,6 +2,7 @@
 
 from dataclasses import dataclass, replace
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -95,6 +96,7 @@ def hangs(draw: st.DrawFn) -> tuple[int, list[WorkerObservation]]:
     return hung, workers
 
 
+@pytest.mark.slow
 @given(hangs())
 def test_the_hung_rank_is_named(hang: tuple[int, list[WorkerObservation]]) -> None:
     hung, workers = hang
@@ -102,6 +104,7 @@ def test_the_hung_rank_is_named(hang: tuple[int, list[WorkerObservation]]) -> No
     assert (found.verdict, [s.rank for s in found.suspects], found.tolerated) == ("attributed", [hung], False)
 
 
+@pytest.mark.slow
 @given(hangs(), st.data())
 def test_it_is_named_after_any_watchdog(hang: tuple[int, list[WorkerObservation]], data: st.DataObject) -> None:
     hung, workers = hang
@@ -112,6 +115,7 @@ def test_it_is_named_after_any_watchdog(hang: tuple[int, list[WorkerObservation]
     assert (found.verdict, [s.rank for s in found.suspects]) == ("attributed", [hung])
 
 
+@pytest.mark.slow
 @given(hangs(), st.data())
 def test_old_or_missing_reports_never_blame_a_healthy_rank(
     hang: tuple[int, list[WorkerObservation]], data: st.DataObject

@@ -5,6 +5,7 @@ from dataclasses import fields
 from typing import Any, get_type_hints
 
 import msgspec
+import pytest
 import yaml
 from hypothesis import given
 from hypothesis import strategies as st
@@ -83,11 +84,13 @@ def only_a_config_error(text: str) -> Policy | None:
         return None
 
 
+@pytest.mark.slow
 @given(TREES)
 def test_any_tree_is_a_policy_or_a_config_error(tree: object) -> None:
     only_a_config_error(yaml.safe_dump(tree))
 
 
+@pytest.mark.slow
 @given(st.dictionaries(st.sampled_from([f.name for f in fields(Policy)]), TREES))
 def test_any_content_of_the_known_fields(tree: dict[str, object]) -> None:
     only_a_config_error(yaml.safe_dump({**tree, "schema_version": 1}))
@@ -139,6 +142,7 @@ def sections(section: type[Section]) -> st.SearchStrategy[Section]:
 POLICIES = sections(Policy)
 
 
+@pytest.mark.slow
 @given(POLICIES)
 def test_the_effective_policy_reads_back_as_itself(policy: Policy) -> None:
     text = policy_to_yaml(policy)
@@ -149,12 +153,14 @@ def test_the_effective_policy_reads_back_as_itself(policy: Policy) -> None:
     assert yaml.safe_load(text) == policy_to_dict(policy)
 
 
+@pytest.mark.slow
 @given(POLICIES, POLICIES)
 def test_policies_differ_exactly_when_their_digests_do(one: Policy, two: Policy) -> None:
     differences = diff_policies(policy_to_dict(one), policy_to_dict(two))
     assert (policy_digest(one) == policy_digest(two)) == (not differences) == (one == two)
 
 
+@pytest.mark.slow
 @given(
     endpoint=st.text() | st.from_regex(r"\A\[?[a-z0-9:.]{0,12}\]?:?[0-9]{0,6}\Z"),
     run_id=st.text(max_size=300),

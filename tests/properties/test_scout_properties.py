@@ -81,6 +81,7 @@ def same_but_words(a: HangDiagnosis, b: HangDiagnosis) -> bool:
     )
 
 
+@pytest.mark.slow
 @given(anything(), st.data())
 def test_the_order_of_observations_does_not_matter(workers: list[WorkerObservation], data: st.DataObject) -> None:
     made = hang_reports(workers, per_node=data.draw(st.integers(1, 2)))
@@ -88,6 +89,7 @@ def test_the_order_of_observations_does_not_matter(workers: list[WorkerObservati
     assert localize(mixed) == localize(made)
 
 
+@pytest.mark.slow
 @given(anything(), st.data())
 def test_renaming_ranks_renames_suspects(workers: list[WorkerObservation], data: st.DataObject) -> None:
     """The verdict must not depend on rank numbers."""
@@ -109,6 +111,7 @@ def _rank(suspect: Suspect) -> int:
     return suspect.rank
 
 
+@pytest.mark.slow
 @given(anything())
 def test_suspects_were_reported_and_the_detail_is_bounded(workers: list[WorkerObservation]) -> None:
     found = localize(hang_reports(workers))

@@ -130,7 +130,7 @@ class StoresAgree(RuleBasedStateMachine):
         assert self.engine.apply(everything) == expected
 
 
-TestStoresAgree = StoresAgree.TestCase
+TestStoresAgree = pytest.mark.slow(StoresAgree.TestCase)
 TestStoresAgree.settings = settings(max_examples=100, stateful_step_count=30, deadline=None)
 
 

@@ -1,6 +1,5 @@
 """The automatic secret with late, returning and mixed hosts, under all invariants."""
 
-import os
 from unittest import mock
 
 import pytest
@@ -10,12 +9,12 @@ from lmres.rendezvous.protocol.demand import demand_for_hosts
 from lmres.store.tcp.admission import Admission, Demand, Refusal
 from tests.sim.access import run_access
 from tests.sim.oracle import Violation
+from tests.support import drawn
 
-SEEDS = int(os.environ.get("LMRES_SIM_SEEDS", "300")) // 10
 MAX_SEEDS = 100
 
 
-@pytest.mark.parametrize("seed", range(SEEDS), ids=lambda seed: f"access{seed}")
+@pytest.mark.parametrize("seed", drawn.seeds(30), ids=lambda seed: f"access{seed}")
 def test_the_secret_costs_no_job_and_is_not_weakened_in_silence(seed):
     world = run_access(seed)
     assert world.admission.first_guest is None or world.sharing < 1
@@ -46,6 +45,7 @@ PLANTED = {
 """What is patched, the invariant that must find it, and the seed that found the bug when this was written."""
 
 
+@pytest.mark.default
 @pytest.mark.parametrize("name", sorted(PLANTED))
 def test_planted_bug_is_found(name):
     *patch, invariant, first = PLANTED[name]

@@ -41,6 +41,7 @@ def last_node_is_refused(seed: int) -> Process:
     return node
 
 
+@pytest.mark.default
 @pytest.mark.parametrize("is_large", [False, True], ids=["decider", "follower"])
 @pytest.mark.parametrize("seed", SEEDS)
 def test_its_workers_stop_without_a_plan(seed: int, is_large: bool) -> None:

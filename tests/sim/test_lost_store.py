@@ -1,6 +1,5 @@
 """Stores that are lost, return empty, or are cut off while they live."""
 
-import os
 from dataclasses import replace
 from unittest import mock
 
@@ -11,12 +10,12 @@ from lmres.rendezvous.protocol.planner import restart_plan
 from lmres.rendezvous.protocol.storeless import StorelessGroup
 from tests.sim.lost_store import run_lost_store
 from tests.sim.oracle import Violation
+from tests.support import drawn
 
-SEEDS = int(os.environ.get("LMRES_SIM_SEEDS", "300")) // 10
 MAX_SEEDS = 100
 
 
-@pytest.mark.parametrize("seed", range(SEEDS), ids=lambda seed: f"store{seed}")
+@pytest.mark.parametrize("seed", drawn.seeds(30), ids=lambda seed: f"store{seed}")
 def test_at_most_one_group_trains_and_the_state_outlives_the_store(seed):
     assert run_lost_store(seed).oracle.plans
 

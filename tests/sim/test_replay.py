@@ -1,6 +1,5 @@
-"""Runs in which replay certifies checkpoints, under all invariants. ``LMRES_SIM_SEEDS`` runs more of them."""
+"""Runs in which replay certifies checkpoints, under all invariants."""
 
-import os
 from unittest import mock
 
 import pytest
@@ -8,15 +7,15 @@ import pytest
 from lmres.gemini.protocol.durable import CheckpointScheduler
 from tests.sim.oracle import Violation
 from tests.sim.run import as_large, run_replay
+from tests.support import drawn
 
-SEEDS = int(os.environ.get("LMRES_SIM_SEEDS", "300")) // 50
 PATIENCE = 100
 
 
-def test_any_fault_while_replay_certifies_checkpoints() -> None:
-    for seed in range(SEEDS):
-        with as_large(is_large=seed % 5 == 4):
-            run_replay(seed)
+@pytest.mark.parametrize("seed", drawn.seeds(6))
+def test_any_fault_while_replay_certifies_checkpoints(seed: int) -> None:
+    with as_large(is_large=seed % 5 == 4):
+        run_replay(seed)
 
 
 def test_a_coordinator_that_forgets_the_anchor_is_found() -> None:

@@ -1,6 +1,5 @@
-"""Groups that shrink and grow again, under all invariants. ``LMRES_SIM_SEEDS`` runs more of them."""
+"""Groups that shrink and grow again, under all invariants."""
 
-import os
 from typing import Any
 from unittest import mock
 
@@ -10,12 +9,12 @@ from lmres.rendezvous.protocol.planner import fallback, growth, restarts
 from tests.sim.oracle import Violation
 from tests.sim.run import as_large, run_resizing
 from tests.sim.world import World
+from tests.support import drawn
 
-SEEDS = int(os.environ.get("LMRES_SIM_SEEDS", "300")) // 10
 PATIENCE = 150
 
 
-@pytest.mark.parametrize("seed", range(SEEDS), ids=lambda seed: f"resizing{seed}")
+@pytest.mark.parametrize("seed", drawn.seeds(30, in_default=6), ids=lambda seed: f"resizing{seed}")
 def test_any_fault_while_the_group_changes_its_size(seed: int) -> None:
     with as_large(is_large=seed % 5 == 4):
         run_resizing(seed)

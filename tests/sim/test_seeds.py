@@ -1,15 +1,12 @@
-"""Every seed is a run with its own faults; the seed is the test's name. ``LMRES_SIM_SEEDS`` runs more of them."""
-
-import os
+"""Every seed is a run with its own faults; the seed is the test's name."""
 
 import pytest
 
 from tests.sim.run import run_as_large, run_large, run_seed
+from tests.support import drawn
 
-SEEDS = int(os.environ.get("LMRES_SIM_SEEDS", "300"))
 
-
-@pytest.mark.parametrize("seed", range(SEEDS), ids=lambda seed: f"seed{seed}")
+@pytest.mark.parametrize("seed", drawn.seeds(300, in_default=16), ids=lambda seed: f"seed{seed}")
 def test_seed(seed: int) -> None:
     run_seed(seed)
 
@@ -22,6 +19,6 @@ def test_large_run_survives_the_loss_of_all_deciders(seed: int) -> None:
     assert len(refused) >= 3, "54 agents came, 50 is the limit"
 
 
-@pytest.mark.parametrize("seed", range(SEEDS // 10), ids=lambda seed: f"few{seed}")
+@pytest.mark.parametrize("seed", drawn.seeds(30, in_default=4), ids=lambda seed: f"few{seed}")
 def test_seed_in_which_only_two_agents_decide(seed: int) -> None:
     run_as_large(seed)

@@ -1,6 +1,5 @@
 """Leases that become shorter and longer while hosts are cut off."""
 
-import os
 from dataclasses import replace
 from unittest import mock
 
@@ -11,12 +10,12 @@ from lmres.rendezvous.protocol import silent_hosts
 from lmres.rendezvous.protocol.leases import LeaseTable
 from tests.sim.oracle import Violation
 from tests.sim.short_leases import run_short_leases
+from tests.support import drawn
 
-SEEDS = int(os.environ.get("LMRES_SIM_SEEDS", "300")) // 10
 MAX_SEEDS = 100
 
 
-@pytest.mark.parametrize("seed", range(SEEDS), ids=lambda seed: f"lease{seed}")
+@pytest.mark.parametrize("seed", drawn.seeds(30), ids=lambda seed: f"lease{seed}")
 def test_no_host_trains_beside_its_replacement(seed):
     assert run_short_leases(seed).oracle.plans
 

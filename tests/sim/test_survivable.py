@@ -1,6 +1,5 @@
 """Faults that plain torchrun survives, and saved states that must not be given up, under all invariants."""
 
-import os
 from dataclasses import replace
 from unittest import mock
 
@@ -10,12 +9,12 @@ from lmres.rendezvous.protocol import agent
 from lmres.rendezvous.protocol.planner import blame, fallback, restart_plan, saved_size
 from tests.sim.oracle import Violation
 from tests.sim.run import run_survivable
+from tests.support import drawn
 
-SEEDS = int(os.environ.get("LMRES_SIM_SEEDS", "300")) // 10
 PATIENCE = 150
 
 
-@pytest.mark.parametrize("seed", range(SEEDS), ids=lambda seed: f"survivable{seed}")
+@pytest.mark.parametrize("seed", drawn.seeds(30, in_default=10), ids=lambda seed: f"survivable{seed}")
 def test_nothing_is_lost_needlessly(seed):
     run_survivable(seed)
 

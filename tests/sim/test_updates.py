@@ -1,6 +1,5 @@
-"""Code updates among all other faults, under all invariants. ``LMRES_SIM_SEEDS`` runs more of them."""
+"""Code updates among all other faults, under all invariants."""
 
-import os
 from unittest import mock
 
 import pytest
@@ -8,12 +7,12 @@ import pytest
 from lmres.rendezvous.protocol.planner import trials
 from tests.sim.oracle import Violation
 from tests.sim.run import as_large, run_updates
+from tests.support import drawn
 
-SEEDS = int(os.environ.get("LMRES_SIM_SEEDS", "300")) // 20
 MAX_SEEDS = 100
 
 
-@pytest.mark.parametrize("seed", range(SEEDS), ids=lambda seed: f"updates{seed}")
+@pytest.mark.parametrize("seed", drawn.seeds(15, in_default=3), ids=lambda seed: f"updates{seed}")
 def test_any_fault_during_an_update(seed: int) -> None:
     with as_large(is_large=seed % 5 == 4):
         run_updates(seed)

@@ -1,11 +1,12 @@
-"""The fixture that runs a story on the CPU, and on the simulated GPU under three seeds."""
+"""The fixture that runs a story on the CPU, and on the simulated GPU under a drawn seed."""
 
 import pytest
 
 from tests.device.needs import why_no_device
+from tests.support import drawn
 
 
-@pytest.fixture(params=["cpu", "gpu1", "gpu2", "gpu3"])
+@pytest.fixture(params=["cpu", pytest.param(f"gpu{drawn.SEED or 1}", marks=[pytest.mark.drawn, pytest.mark.slow])])
 def each_device(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
     """Set ``FAKECUDA_SEED``, with which ``story.launcher`` ports the program to the simulated GPU."""
     if request.param == "cpu":

@@ -14,6 +14,7 @@ from tests.support.messages import mentions
 from tests.support.processes import gone
 
 
+@pytest.mark.default
 @pytest.mark.usefixtures("each_device")
 def test_a_worker_is_killed_then_raises_and_then_a_node_is_lost(tmp_path):
     """Agents and workers start as a user's do, and the policy is the default one."""
@@ -49,6 +50,7 @@ def test_a_worker_is_killed_then_raises_and_then_a_node_is_lost(tmp_path):
         assert [each[:2] for each in incidents_in_files(run.cluster)] == [("recovered", "exact")] * 3
 
 
+@pytest.mark.default
 @pytest.mark.usefixtures("each_device")
 def test_a_rank_hangs_another_is_frozen_and_then_an_agent(tmp_path):
     policy = "detection: {hang_timeout_s: 3}\nheartbeat: {interval_s: 0.3, timeout_s: 4}\n"

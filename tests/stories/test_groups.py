@@ -100,6 +100,7 @@ def test_replicas_are_killed_frozen_and_lost_while_the_others_train(tmp_path):
         assert_no_internal_words(run.agents)
 
 
+@pytest.mark.default
 @pytest.mark.usefixtures("each_device")
 def test_a_manager_loses_one_replica_and_then_all(tmp_path):
     """The program uses torchft's interface."""

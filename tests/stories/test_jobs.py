@@ -21,6 +21,7 @@ def job(folder, directory, *, capture_every=1, write_every=1000, **more):
     return story(folder, policy=policy, run_id="chain", **more)
 
 
+@pytest.mark.default
 @pytest.mark.usefixtures("each_device")
 def test_sigterm_to_a_worker_to_an_agent_and_to_the_whole_job(tmp_path):
     """Snapshots are 1,000 steps apart, so each one is taken for a signal."""

@@ -1,16 +1,16 @@
 """Settings of hypothesis: no example fails for taking long, and a commit always gets the same examples.
 
-With LMRES_TESTS_THOROUGH, which ``tests/run.sh --all`` sets, each run searches among new ones.
+A soak searches among new ones. Hypothesis stores one that fails, and tries it first in the next such run.
 """
 
-import os
-
 from hypothesis import HealthCheck, settings
+
+from tests.support import drawn
 
 settings.register_profile(
     "patient",
     deadline=None,
     suppress_health_check=[HealthCheck.too_slow],
-    derandomize="LMRES_TESTS_THOROUGH" not in os.environ,
+    derandomize=drawn.SEED is None,
 )
 settings.load_profile("patient")

@@ -40,7 +40,9 @@ def clean(nursery, tmp_path_factory):
 
 
 @pytest.mark.parametrize("name", kit.NAMES)
-@pytest.mark.parametrize(("start", "ranks"), [("anew", RANKS), ("own", RANKS), ("anew", RANKS + 1)])
+@pytest.mark.parametrize(
+    ("start", "ranks"), [pytest.param("own", RANKS, marks=pytest.mark.default), ("anew", RANKS), ("anew", RANKS + 1)]
+)
 def test_a_program_continues_from_the_files_of_each_release(nursery, clean, tmp_path, name, start, ranks):
     """``own``: it loads its own checkpoint first. The second resume is from a state of the present format."""
     files, images = kit.unpack(name, tmp_path), tmp_path / "images"

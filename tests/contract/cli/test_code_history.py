@@ -10,6 +10,8 @@ import pytest
 from lmres.cli.main import main
 from tests.support.repository import ROOT
 
+pytestmark = pytest.mark.default
+
 STORED = ROOT / "tests" / "stored"
 
 

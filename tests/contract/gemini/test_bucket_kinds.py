@@ -21,6 +21,8 @@ from lmres.gemini.protocol.inventory import SnapshotKey
 from tests.contract.gemini.durable_kit import RUN, check_whole, make
 from tests.support.s3_server import environment, logged_in
 
+pytestmark = pytest.mark.default
+
 BUCKET = "states--use1-az4--x-s3"
 SESSION = (
     "<CreateSessionResult><Credentials><SessionToken>t</SessionToken><SecretAccessKey>s</SecretAccessKey>"

@@ -10,6 +10,8 @@ from lmres.gemini.protocol.messages import VaultMessage
 from lmres.gemini.wire.channel import VaultChannel, pack
 from lmres.gemini.wire.loop import EventLoop
 
+pytestmark = pytest.mark.default
+
 SENT = [messages.Withdraw(step) for step in range(3)]
 
 

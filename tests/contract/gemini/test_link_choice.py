@@ -19,6 +19,8 @@ from lmres.system import link_choice
 from lmres.system.link_choice import HostLinks, Link, fastest
 from tests.contract.gemini.transfer_kit import RUN, Parts, memory, noise, serving
 
+pytestmark = pytest.mark.default
+
 SLOW, FAST, CLOSED = "127.0.0.2", "127.0.0.3", "127.0.0.4"
 NOTHING_CHOSEN = PartAddresses()
 

@@ -14,6 +14,8 @@ from lmres.gemini.protocol.inventory import SnapshotKey
 from lmres.gemini.reading import CheckedReader, CheckpointSource
 from tests.contract.export import export_kit as kit
 
+pytestmark = pytest.mark.default
+
 KEY = SnapshotKey(5, 1)
 
 

@@ -19,6 +19,8 @@ from lmres.policy.schema import Policy
 from tests.contract.store.store_servers import RunningServer, running_server
 from tests.support.webhook_server import SECRET, chat
 
+pytestmark = pytest.mark.default
+
 FOLDER = "/lmres/run/posted/"
 
 

@@ -3,6 +3,7 @@
 from types import SimpleNamespace
 from typing import Any
 
+import pytest
 import torch
 import torch._dynamo  # DDP would import it, and that keeps the default group of that moment alive
 import torch.distributed as dist
@@ -15,6 +16,8 @@ from lmres.quorum.healing.sender import HealSender
 from lmres.quorum.transparent.local_steps import ModelAverager
 from tests.contract.quorum.kit import on_all
 from tests.contract.quorum.members import Lane, following, replicas_in
+
+pytestmark = pytest.mark.default
 
 
 def linear() -> torch.nn.Linear:

@@ -12,6 +12,8 @@ import torch.distributed as dist
 from lmres.quorum.checkpointing import HTTPTransport, PGTransport
 from lmres.quorum.process_group import ErrorSwallowingProcessGroupWrapper, ProcessGroupGloo, ReconfigureOptions
 
+pytestmark = pytest.mark.default
+
 SHORT, LONG = timedelta(seconds=0.2), timedelta(seconds=60)
 
 

@@ -5,6 +5,8 @@ import sys
 
 import pytest
 
+pytestmark = pytest.mark.default
+
 LINES = 2000
 PROGRAM = f"""
 from lmres.rendezvous.agent.reporting.log_output import log, setup_logging

@@ -16,6 +16,8 @@ from lmres.rendezvous.protocol.records import RunConfig, RunKeys
 from lmres.store.api import Put, Range, Txn
 from tests.support.memory_store import MemoryStore
 
+pytestmark = pytest.mark.default
+
 KEYS = RunKeys(run="run")
 Host = Callable[..., CompilerCaches]
 

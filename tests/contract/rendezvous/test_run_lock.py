@@ -13,6 +13,8 @@ from lmres.rendezvous.options import parse_options
 from lmres.system import file_pulse
 from tests.support.memory_store import MemoryStore
 
+pytestmark = pytest.mark.default
+
 
 def options_of(endpoint):
     return parse_options(endpoint=endpoint, run_id="run", min_nodes=1, max_nodes=2, local_addr=None, config={})

@@ -15,6 +15,8 @@ from lmres.rendezvous.agent.context import Extensions
 from lmres.rendezvous.handler import LmresHandler
 from tests.unit.rendezvous import options_kit
 
+pytestmark = pytest.mark.default
+
 TOLD = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT, signal.SIGUSR1)
 
 

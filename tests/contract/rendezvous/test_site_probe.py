@@ -15,6 +15,8 @@ from lmres.store.api import Put, Txn
 from lmres.system.auth import Secret
 from tests.support.memory_store import MemoryStore
 
+pytestmark = pytest.mark.default
+
 KEYS = RunKeys(run="r")
 SECRET = Secret(b"the secret of this run")
 

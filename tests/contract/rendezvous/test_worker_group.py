@@ -16,6 +16,8 @@ from tests.contract.rendezvous.agent_kit import SLEEPER, Harness
 from tests.support.messages import mentions
 from tests.support.waiting import eventually
 
+pytestmark = pytest.mark.default
+
 
 def test_workers_that_torch_starts_after_the_stop_are_stopped_too(harness: Harness) -> None:
     worker_group = harness.worker_group

@@ -23,6 +23,8 @@ from lmres.scout.health.rules import GpuSample, Reading, evaluate_gpus, update_g
 from tests.contract.scout.nvml_kit import Nvml, NvmlError
 from tests.support.waiting import eventually
 
+pytestmark = pytest.mark.default
+
 BOUND_S = 20.0
 
 
@@ -80,13 +82,13 @@ def test_the_kernels_log(tmp_path: Path) -> None:
     try:
         log = KernelLog()
     except CannotRead as error:
-        pytest.skip(str(error))
+        pytest.skip(f"needs /dev/kmsg: {error}")
     assert log.read_lines() == [], "only what is new"
     mark = f"lmres test {time.monotonic_ns()}"
     try:
         Path("/dev/kmsg").write_text(f"<7>{mark}\n")
     except OSError:
-        pytest.skip("it may be read only")
+        pytest.skip("needs /dev/kmsg to be writable")
     assert mark in eventually(log.read_lines)
     log.close()
     with pytest.raises(CannotRead):

@@ -16,6 +16,8 @@ from lmres.scout.health.probes.oom import CGROUP_OOM, HOST_OOM, UNSPECIFIED_OOM,
 from tests.contract.rendezvous.agent_kit import Harness
 from tests.support.waiting import eventually
 
+pytestmark = pytest.mark.default
+
 EATER = "import os\nopen({procs!r}, 'w').write(str(os.getpid()))\nx = bytearray(400 << 20)\nimport time; time.sleep(60)"
 V2, V1 = Path("/sys/fs/cgroup"), Path("/sys/fs/cgroup/memory")
 

@@ -24,6 +24,8 @@ from lmres.store.run_secret import SecretChoice
 from lmres.store.tcp.server import StoreServer
 from lmres.system.auth import make_secret
 
+pytestmark = pytest.mark.default
+
 HOSTS = ("127.0.0.1", "127.0.0.2", "127.0.0.3")
 TIMEOUT_S = 60
 

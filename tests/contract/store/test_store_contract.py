@@ -30,6 +30,8 @@ from tests.contract.store.etcd_members import client_of, running_etcd
 from tests.contract.store.store_servers import LONG_MS, run_python, running_server
 from tests.support.memory_store import MemoryStore
 
+pytestmark = pytest.mark.default
+
 NEVER_MS = 3_600_000
 """A timeout that no test outlasts: a call that returns has not waited for it."""
 

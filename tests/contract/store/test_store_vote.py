@@ -11,6 +11,8 @@ from lmres.prefix.scheduler import Job
 from lmres.prefix.store_vote import StoreVote
 from lmres.system.addresses import free_port
 
+pytestmark = pytest.mark.default
+
 HOSTS = ("127.0.0.1", "127.0.0.2", "127.0.0.3")
 
 

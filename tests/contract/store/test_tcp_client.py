@@ -19,6 +19,8 @@ from lmres.store.tcp.server import bind_endpoint, start_server
 from lmres.system.handshake import WireProtocol
 from tests.contract.store.store_servers import LONG_MS, OPENING, RunningServer, plain_frame, read_to_end, running_server
 
+pytestmark = pytest.mark.default
+
 READ_ALL = Txn(success=(Range(prefix=""),))
 LONG_S = LONG_MS / 1000
 NEVER_MS = 3_600_000

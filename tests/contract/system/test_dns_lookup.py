@@ -9,6 +9,8 @@ import pytest
 from lmres.errors import StoreUnavailable
 from lmres.system.sockets import Deadline, lookup
 
+pytestmark = pytest.mark.default
+
 
 def test_a_late_answer_is_for_the_next_call(monkeypatch: pytest.MonkeyPatch) -> None:
     resolve, may_answer, never = socket.getaddrinfo, threading.Event(), threading.Event()

@@ -2,7 +2,11 @@
 
 from pathlib import Path
 
+import pytest
+
 from lmres.system.linux import mtime_barrier
+
+pytestmark = pytest.mark.default
 
 
 def test_a_moment_divides_the_files(tmp_path: Path) -> None:

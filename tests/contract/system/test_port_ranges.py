@@ -8,6 +8,8 @@ from lmres.errors import ConfigError
 from lmres.rendezvous.agent.master_port import MasterPort
 from lmres.system.listen import ANY_PORT, listen_on
 
+pytestmark = pytest.mark.default
+
 
 def test_a_port_is_used_again_at_once() -> None:
     """The kernel keeps closed connections for a minute. An agent that starts again must not wait for that."""

@@ -7,6 +7,8 @@ import pytest
 
 from lmres.system.log_output import write_log_line
 
+pytestmark = pytest.mark.default
+
 
 @pytest.mark.parametrize("kind", ["pipe", "socket"])
 def test_a_full_or_closed_descriptor_drops_the_line(kind: str) -> None:

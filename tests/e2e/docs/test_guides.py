@@ -89,7 +89,7 @@ def reading(
     guide: str, home: Path, python: Path, changes: Mapping[str, str], prefix: Sequence[str] = (), **more: str
 ) -> Iterator[Reader]:
     """Open a shell in the clone, with the environment of ``python`` active."""
-    assert python.exists(), f"{python} is missing; run tests/run.sh --all frameworks"
+    assert python.exists(), f"{python} is missing; run tests/run.sh --release frameworks"
     (programs := home / "bin").mkdir()
     for name, module in (("python", ""), ("torchrun", "-m torch.distributed.run"), ("lmres", "-m lmres.cli.main")):
         (programs / name).write_text(f'#!/bin/sh\nexec {python} {module} "$@"\n')

@@ -42,7 +42,7 @@ def readme_command(word, workers=1):
 @pytest.mark.parametrize("scratch", ["shared", "local"])
 def test_accelerate_launch(tmp_path, scratch):
     """The command has no standby, so a new host takes the place of the lost one. The state is sharded."""
-    assert PYTHON.exists(), f"{PYTHON} is missing; run tests/run.sh --all frameworks"
+    assert PYTHON.exists(), f"{PYTHON} is missing; run tests/run.sh --release frameworks"
     line = readme_command("accelerate")
     program = PROGRAM.with_name("hosts_accelerate.py")
     with separate_hosts(tmp_path, program=program, is_shared=scratch == "shared", shared_at="/scratch") as site:

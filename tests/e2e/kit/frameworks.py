@@ -48,7 +48,7 @@ TORCHRUN = {"TORCHELASTIC_RUN_ID": "run", "GROUP_RANK": "0", "GROUP_WORLD_SIZE":
 @contextlib.contextmanager
 def nursery_with(modules: Sequence[str], python: Path = PYTHON) -> Iterator[Nursery]:
     """Yield a nursery of this Python that has imported these modules."""
-    assert python.exists(), f"{python} is missing; run tests/run.sh --all frameworks"
+    assert python.exists(), f"{python} is missing; run tests/run.sh --release frameworks"
     with pytest.MonkeyPatch.context() as patch:
         for each in BEFORE_IMPORTS:
             patch.setenv(*each.split("="))

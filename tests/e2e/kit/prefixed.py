@@ -37,7 +37,7 @@ class Shell:
     """
 
     def __init__(self, folder, python=sys.executable, *, is_forked=False, **env):
-        assert Path(python).exists(), f"{python} is missing; run tests/run.sh --all frameworks"
+        assert Path(python).exists(), f"{python} is missing; run tests/run.sh --release frameworks"
         self.folder, self.processes = folder, []
         (folder / "bin").mkdir(parents=True)
         self._relay = Relay(start_python) if is_forked else None

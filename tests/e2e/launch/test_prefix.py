@@ -40,6 +40,7 @@ def test_a_script_with_c10d_keeps_its_other_settings(tmp_path):
     assert "[rank1]:FINAL" in shell.log and shell.log.endswith("after\n")
 
 
+@pytest.mark.default
 def test_plain_python(tmp_path):
     assert_a_killed_worker_resumes(tmp_path, "python $P/for_srun.py --alone", "--alone")
 

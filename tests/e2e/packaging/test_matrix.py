@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 
 from tests import environments
+from tests.support import drawn
 
 TESTS = (
     "unit/quorum/test_torch_versions.py",
@@ -53,16 +54,9 @@ RUN_S = 3000
 
 
 @pytest.mark.timeout(4 * environments.INSTALL_S + RUN_S)
-@pytest.mark.parametrize("name", [name for name in environments.ENVIRONMENTS if name != "pinned_cuda"])
+@pytest.mark.parametrize("name", drawn.cases([name for name in environments.ENVIRONMENTS if name != "pinned_cuda"], 2))
 def test_both_modes_and_torchfts_api_recover(tmp_path: Path, name: str) -> None:
     assert_pass_in(name, tmp_path, TESTS)
-
-
-@pytest.mark.timeout(4 * environments.INSTALL_S + RUN_S)
-@pytest.mark.parametrize("name", ["oldest"])
-def test_a_killed_worker_is_recovered(tmp_path: Path, name: str) -> None:
-    """A short form of the other test, for the release gate."""
-    assert_pass_in(name, tmp_path, [test for test in TESTS if test.startswith("unit/") or "really_start" in test])
 
 
 @pytest.mark.timeout(4 * environments.INSTALL_S + RUN_S)

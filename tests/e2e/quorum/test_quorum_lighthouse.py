@@ -7,7 +7,6 @@ from pathlib import Path
 import pytest
 
 from lmres.quorum.coordination import LighthouseServer
-from tests.check.journal import THOROUGH
 from tests.e2e.kit.cluster import wait_until
 from tests.e2e.kit.forked import start_python
 from tests.e2e.kit.lighthouse import TIMEOUT_S, training
@@ -73,7 +72,7 @@ def test_the_others_train_while_healing_stalls(tmp_path: Path, transport: str, p
 
 
 def test_eight_managers_start_at_once_on_one_host(tmp_path: Path) -> None:
-    rounds, server = 200 if THOROUGH in os.environ else 25, LighthouseServer("127.0.0.1:0", 1)
+    rounds, server = 25, LighthouseServer("127.0.0.1:0", 1)
     arguments = [str(PROGRAMS / "quorum_starts.py"), str(tmp_path / "store"), "8", str(rounds)]
     env, log = {**os.environ, "OMP_NUM_THREADS": "1", "LIGHTHOUSE": server.address()}, tmp_path / "log"
     env["XDG_RUNTIME_DIR"] = str(tmp_path)  # a host on which no store has run

@@ -71,7 +71,7 @@ def test_torchtitan_goes_on_without_a_replica(tmp_path: Path, tensor: int) -> No
     """With shards, the new replica begins at TorchTitan's own checkpoint."""
     saves = tensor == 1
     env = {"OPTIONS": f"--tensor={tensor}"}
-    assert PYTHON.exists(), f"{PYTHON} is missing; run tests/run.sh --all frameworks"
+    assert PYTHON.exists(), f"{PYTHON} is missing; run tests/run.sh --release frameworks"
     folder = tmp_path / "notes"
     imported = (*BEFORE_IMPORTS, "torch._dynamo", *IMPORTED["with_torchtitan.py"])
     more = {"python": str(PYTHON), "imported": imported, "env": env}

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import itertools
 import math
-import os
 import random
 import time
 from collections import Counter, defaultdict
@@ -15,12 +14,12 @@ from pathlib import Path
 
 import pytest
 
-from tests.check.journal import THOROUGH
 from tests.e2e.kit.cluster import wait_until
 from tests.e2e.kit.lighthouse import TIMEOUT_S, Replica, Training, training
+from tests.support import drawn
 
-SECONDS = 900 if THOROUGH in os.environ else 15
-SEED = int(os.environ.get("LMRES_TESTS_SEED", "1"))
+SECONDS = 15 if drawn.SEED is None else 120
+SEED = drawn.SEED or 1
 
 
 class Faults:
@@ -119,6 +118,7 @@ class Faults:
         )
 
 
+@pytest.mark.drawn
 @pytest.mark.timeout(SECONDS + 600)
 def test_the_newest_state_wins_and_each_replica_comes_back(tmp_path: Path) -> None:
     with training(tmp_path, WEIGHTS=str(1 << 22)) as run:

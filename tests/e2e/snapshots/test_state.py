@@ -14,9 +14,9 @@ from tests.e2e.kit.cluster import Node, cluster, vaults_of, wait_until, without_
 from tests.e2e.kit.endless import tell_to_stop, until_told
 from tests.e2e.kit.files import killed_run, wait_for_files
 from tests.e2e.kit.running import ends, running
+from tests.support import drawn
 from tests.support.messages import mentions
 
-SEEDS = int(os.environ.get("LMRES_STATE_SEEDS", "1"))
 LONG = ("epochs.py", "--epochs", "15")
 """For two standbys: on a busy machine they start longer than the twenty steps of the short run take."""
 HOLDS = {"HOLD_AT": "7", "HOLD_AGAIN_AT": "13"}
@@ -26,7 +26,7 @@ EXACT_OR_NOT_AT_ALL = "recovery: {accept: exact}\n"
 # -- bitwise ----------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("seed", range(SEEDS))
+@pytest.mark.parametrize("seed", drawn.seeds(1))
 def test_a_worker_then_a_node_killed_at_random(tmp_path: Path, seed: int) -> None:
     chance = random.Random(seed)
     with running(tmp_path, "epochs.py", preload=False, env=HOLDS) as run:

@@ -9,6 +9,7 @@ from tests.generated.quorum import oracle, runner
 from tests.generated.quorum.case import describe, write_case
 from tests.generated.quorum.choices import AXES, draw
 from tests.generated.runner import Runner, Shell
+from tests.support import drawn
 
 
 def test_each_choice_is_right_without_lmres(tmp_path):
@@ -34,3 +35,9 @@ def test_a_replica_leaves_and_returns(tmp_path, fault):
     result = runner.run(Runner(), program, tmp_path)
     assert result.outcome == "equal", f"{result}\n{describe(program, tmp_path)}"
     assert "missed no step" not in result.resumes and "returned" in result.resumes, result
+
+
+@pytest.mark.parametrize("seed", drawn.seeds(3))
+def test_a_drawn_program_ends_right_or_stops_rightly(tmp_path, seed):
+    result = runner.run(Runner(), program := draw(seed), tmp_path)
+    assert result.outcome in ("equal", "stopped"), f"{result}\n{describe(program, tmp_path)}"

@@ -1,15 +1,12 @@
-"""Every seed is a run in quorum mode with its own faults. ``LMRES_SIM_SEEDS`` runs more of them."""
-
-import os
+"""Every seed is a run in quorum mode with its own faults."""
 
 import pytest
 
 from tests.sim.quorum.run import run_seed
+from tests.support import drawn
 
-SEEDS = int(os.environ.get("LMRES_SIM_SEEDS", "300")) // 4
 
-
-@pytest.mark.parametrize("seed", range(SEEDS), ids=lambda seed: f"seed{seed}")
+@pytest.mark.parametrize("seed", drawn.seeds(75, in_default=7), ids=lambda seed: f"seed{seed}")
 def test_seed(seed: int) -> None:
     world = run_seed(seed)
     if world.scenario.theme == "suspended" and world.cluster.has_forgotten_agents:

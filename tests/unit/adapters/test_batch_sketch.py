@@ -10,6 +10,7 @@ def sketch(batch, exact_hash=8):
     return make_sketch(exact_hash, batch.tolist())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("tensors", [1, 8])
 def test_rounding_matches_and_other_data_does_not(tensors):
     generator = torch.Generator().manual_seed(0)

@@ -45,6 +45,7 @@ def tensors(draw: Any) -> torch.Tensor:
     return tensor
 
 
+@pytest.mark.slow
 @settings(deadline=None, max_examples=120)
 @given(st.lists(tensors(), max_size=6))
 def test_any_tensors_are_read_back_bit_for_bit(found: list[torch.Tensor]) -> None:
@@ -161,6 +162,7 @@ def test_random_damage_to_the_header_raises_only_capture_errors() -> None:
             continue
 
 
+@pytest.mark.slow
 def test_reading_causes_no_warnings() -> None:
     """In a new process: torch warns of read-only memory only once, and the garbage of other tests warns at any time."""
     program = f"""

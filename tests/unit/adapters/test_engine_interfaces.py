@@ -31,6 +31,7 @@ def assignments(source):
     ]
 
 
+@pytest.mark.slow
 def test_only_the_engine_assigns_to_its_attributes():
     assert assignments("engine.steps += 1\nx, self._engine.phase = 1, 2\nx = engine.steps") == [1, 2]
     files = {

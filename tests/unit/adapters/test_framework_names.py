@@ -44,6 +44,7 @@ def names_in(source: str) -> Iterator[str]:
                 yield from re.split("[.:]", text)
 
 
+@pytest.mark.slow
 def test_the_core_names_no_class_of_a_framework() -> None:
     pattern = framework_names()
     found = set()

@@ -55,6 +55,7 @@ def test_the_check_finds_a_patch(line):
     assert list(patching_lines(f"import os, sys, torch\ndef ours(): ...\n{line}")) == [3]
 
 
+@pytest.mark.slow
 def test_no_other_module_of_a_worker_patches():
     parts = ("adapters", "autoresume", "migrations", "quorum")
     files = [file for part in parts for file in (ROOT / "lmres" / part).rglob("*.py")]
@@ -92,6 +93,7 @@ def test_the_doctor_shows_the_table(capsys):
     assert {target for row in table.TABLE for target in row.targets} <= set(capsys.readouterr().out.splitlines())
 
 
+@pytest.mark.slow
 def test_a_program_that_ends_while_it_is_traced_prints_nothing():
     program = "from lmres.autoresume.interpose.tracing import Tracing; Tracing().start(lambda frame: None)"
     ended = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=120, check=False)

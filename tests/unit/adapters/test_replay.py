@@ -560,6 +560,7 @@ def alone(tmp_path: Path) -> Iterator[None]:
     torch.distributed.destroy_process_group()
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("alone")
 @pytest.mark.parametrize("original", [False, True])
 @pytest.mark.parametrize("where", ["root", "below", "inside", "each"])

@@ -29,6 +29,7 @@ def digests(*, wrong: int | None = None) -> dict[str, str]:
     return {each["what"].split(" ")[0]: each["digest"] for each in said}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("model", "layer"), [(0, "2"), (1, "1.2")])
 def test_a_wrong_function_shows_in_the_whole_layer_of_either_model(model: int, layer: str) -> None:
     right, wrong = digests(), digests(wrong=model)

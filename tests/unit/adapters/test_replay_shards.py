@@ -52,6 +52,7 @@ def names(said: list[dict[str, Any]]) -> list[str]:
     return [one["what"].partition("|")[0] for one in said]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("layout", ["fsdp", "fsdp+tensor+recompute"])
 def test_ranks_with_different_shards_compute_the_same_for_the_whole_model(layout: str) -> None:
     one, other = trained(layout, 0), trained(layout, 1)
@@ -63,6 +64,7 @@ def test_ranks_with_different_shards_compute_the_same_for_the_whole_model(layout
     assert all("bfloat16" in name for name in names(turn)[1:])
 
 
+@pytest.mark.slow
 def test_a_wrong_function_shows_in_the_block_that_calls_it(monkeypatch: pytest.MonkeyPatch) -> None:
     right, silu = trained("fsdp", 0), F.silu
     monkeypatch.setattr(F, "silu", lambda x: silu(x) * 1.01)
@@ -148,6 +150,7 @@ def forward(model: Any, backend: Any) -> Any:
     return model
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("compile_", [around, blocks, forward])
 def test_compiled_modules_are_covered_and_compiled_once(compile_: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     """The first boundary comes before the compilation, as after a restore."""
@@ -165,6 +168,7 @@ def test_compiled_modules_are_covered_and_compiled_once(compile_: Any, monkeypat
     assert "blocks.0" in differing(right, rank.said)
 
 
+@pytest.mark.slow
 def test_the_layers_of_a_compiled_model_are_covered_if_its_forward_must_not_be_called() -> None:
     model = nn.Sequential(nn.Embedding(11, 4), Traces(), nn.GELU(), nn.Linear(4, 4))
     rank = Rank(torch.compile(model, backend="eager"))

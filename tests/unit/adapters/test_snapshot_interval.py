@@ -66,6 +66,7 @@ def test_the_interval_and_its_reason(rules, run, steps, reason):
     assert (pace.interval, pace.choice.reason) == (steps, reason)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("between_s", "step_s", "cost_s"), [(600, 0.05, 0.005), (3 * DAY_S, 9, 0.3)])
 def test_without_knowing_the_rate_of_failures_it_loses_little_more_than_the_best_interval(between_s, step_s, cost_s):
     random, run_s, lost_s = Random(1), 0.0, 0.0

@@ -104,6 +104,7 @@ def all_code(code: CodeType) -> Iterator[CodeType]:
         yield from all_code(each) if isinstance(each, CodeType) else ()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("module", [argparse, tarfile, contextlib, asyncio.base_events], ids=lambda each: each.__name__)
 def test_no_slot_lies_outside_the_stack_in_real_code(module: ModuleType) -> None:
     """A wrong slot would be followed as a pointer."""

@@ -182,6 +182,7 @@ def test_a_forked_child_is_not_traced(tmp_path: Path) -> None:
         assert os.waitpid(child, 0)[1] == 0
 
 
+@pytest.mark.slow
 def test_a_compiled_step_without_warnings(tmp_path: Path) -> None:
     program = Program(tmp_path)
 

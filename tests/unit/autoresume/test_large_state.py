@@ -56,6 +56,7 @@ FEW_CHANGES: dict[str, tuple[Callable[[], Any], Callable[[Any], object], Callabl
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", FEW_CHANGES)
 def test_one_changed_item_is_restored_and_none_stores_nothing(name: str) -> None:
     make, change, find = FEW_CHANGES[name]
@@ -96,7 +97,7 @@ def test_an_array_of_records_that_the_loop_has_made_is_made_again(dtype: Any) ->
 
 
 def test_one_changed_cell_of_a_large_table_of_pandas_is_restored() -> None:
-    pandas = pytest.importorskip("pandas")
+    pandas = pytest.importorskip("pandas", reason="needs a library of the corpus: pandas")
 
     def make() -> Any:
         return pandas.DataFrame({"loss": np.zeros(5000), "name": [f"row {row}" for row in range(5000)]})

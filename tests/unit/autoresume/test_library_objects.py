@@ -31,7 +31,7 @@ from tests.unit.autoresume.variables_kit import Capture, Program, carry, carry_n
 
 
 def library(name):
-    return pytest.importorskip(name)
+    return pytest.importorskip(name, reason=f"needs a library of the corpus: {name}")
 
 
 def series():

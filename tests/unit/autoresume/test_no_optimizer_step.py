@@ -2,6 +2,7 @@
 
 from unittest.mock import Mock
 
+import pytest
 import torch
 
 from lmres.adapters.steps.boundaries import MAX_BACKWARDS_WITHOUT_STEP
@@ -13,6 +14,7 @@ class Model(torch.nn.Module):
     """A stand-in for any module."""
 
 
+@pytest.mark.slow
 def test_backwards_without_a_step_end_the_protection_with_a_reason() -> None:
     problems: list[str] = []
     engine = ProgramEngine(resume_step=0, on_step=lambda step: None, on_problem=problems.append)

@@ -64,6 +64,7 @@ CHANGES = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", CHANGES)
 def test_the_files_stay_as_they_are(tmp_path: Path, name: str) -> None:
     run(tmp_path, CHANGES[name])

@@ -626,7 +626,7 @@ def test_a_generator_goes_on_in_a_later_mapped_file_or_is_named(tmp_path: Path, 
 
 
 def test_a_small_table_of_pandas_is_restored_unless_it_is_as_the_setup_made_it() -> None:
-    pandas = pytest.importorskip("pandas")
+    pandas = pytest.importorskip("pandas", reason="needs a library of the corpus: pandas")
 
     def table(first: float = 0.0) -> Any:
         return pandas.DataFrame({"total": [first, math.nan], "count": [0, 0]}, index=["loss", "accuracy"])

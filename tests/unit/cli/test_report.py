@@ -116,6 +116,7 @@ def test_a_report_that_replaces_a_public_file_is_private(
     assert sorted(path.name for path in tmp_path.iterdir()) == ["copy.jsonl", "link", "public"]
 
 
+@pytest.mark.slow
 def test_the_history_beside_the_checkpoints_suffices(tmp_path: Path) -> None:
     record = job_record(failures=1)
     record = replace(record, incidents=(replace(record.incidents[0], cause="bad name \udcff.jpg"),))

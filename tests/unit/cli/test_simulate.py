@@ -48,6 +48,7 @@ def test_a_slow_link_lengthens_the_lag_and_the_replacement_of_a_host(capsys: Cap
     assert slow["restarts"] > 10 * fast["restarts"] and slow["repeated steps"] > fast["repeated steps"]
 
 
+@pytest.mark.slow
 def test_the_same_seed_gives_the_same_advice(capsys: Captured) -> None:
     argv = ("--nodes", "16", "--rates", "trace", "process_crash=0.1", "--days", "5", "--standbys", "0", "1")
     first = simulated(capsys, *argv)

@@ -98,6 +98,7 @@ class Run:
         return finding.trusted
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("parts", "every", "keep"), [(1, 5, 1), (3, 10, 2), (7, 1, 1), (20, 3, 2)])
 def test_a_fault_leads_back_to_files_that_it_has_not_reached(parts: int, every: int, keep: int) -> None:
     for begins in range(45, 65, 3):

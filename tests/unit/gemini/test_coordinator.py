@@ -127,6 +127,7 @@ def test_aborted_keys_do_not_pile_up(group):
         assert len(verdict.aborted) < 5
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("slow", range(0, 40, 3))
 @pytest.mark.parametrize("ranks", [1, 2])
 def test_training_faster_than_the_messages_is_still_protected(slow, ranks):
@@ -136,6 +137,7 @@ def test_training_faster_than_the_messages_is_still_protected(slow, ranks):
     assert len(group.safes) >= 1500 // (12 * (slow + 1)), group.safes
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(8))
 def test_any_delays_within_bounds(seed):
     chance = random.Random(seed)
@@ -152,6 +154,7 @@ def test_any_delays_within_bounds(seed):
     assert len(group.safes) >= 800 // (25 * (most + 3)), group.safes
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(6))
 def test_keys_kept_for_replay_do_not_stop_captures(seed):
     chance = random.Random(seed)
@@ -224,7 +227,7 @@ class Vaults(RuleBasedStateMachine):
 Vaults.TestCase.settings = settings(
     max_examples=200, stateful_step_count=60, deadline=None, suppress_health_check=list(HealthCheck)
 )
-TestVaults = Vaults.TestCase
+TestVaults = pytest.mark.slow(Vaults.TestCase)
 
 
 def test_a_late_coordinator_takes_over_the_safe_key():

@@ -77,6 +77,7 @@ class Run:
         return verdict
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("snapshot_steps", [8, 512])
 def test_the_anchor_stays_young_while_the_pace_changes_and_predates_a_fault(snapshot_steps: int) -> None:
     run = Run(snapshot_steps)

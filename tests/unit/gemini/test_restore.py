@@ -172,6 +172,7 @@ def sum_up_keys(held, count, topology, banned) -> set[SnapshotKey]:
     }
 
 
+@pytest.mark.slow
 @given(stocks())
 def test_the_newest_complete_key_is_always_chosen(stock):
     held, slots, topology, banned = stock
@@ -194,6 +195,7 @@ def check_sources(held, slots, found) -> None:
         assert (found.source[slot] == "durable") == (not needed <= memory)
 
 
+@pytest.mark.slow
 @given(stocks(), st.data())
 def test_another_copy_never_leads_to_an_older_step(stock, data):
     held, slots, topology, banned = stock

@@ -168,6 +168,7 @@ def test_files_in_a_folder_named_none_are_not_passed_over(word: str) -> None:
     assert with_directory(advised).checkpoint.durable.directory == str(Path(word).absolute())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "tree",
     [

@@ -112,6 +112,7 @@ def test_a_jobset_ends_when_its_restarts_save_no_new_step(tmp_path: Path) -> Non
     assert job_reaction(job, PodEnd(76, False, ""), container["name"]) == "PodFailurePolicy"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["josé", "run #1"])
 def test_slurm_sees_the_saved_steps_in_any_directory(name: str, tmp_path: Path) -> None:
     (function,) = re.findall(r"^saved_steps\(\) .*?^\)$", SBATCH.read_text(), re.M | re.S)

@@ -40,6 +40,7 @@ def is_program(tree):
     return any(isinstance(node, ast.If) and ast.unparse(node.test) == "__name__ == '__main__'" for node in tree.body)
 
 
+@pytest.mark.slow
 def test_each_path_in_a_string_exists(trees):
     paths = list(written_paths(trees))
     assert {"lmres.gemini.vault.main", "lmres.store.tcp.server"} <= {target for _, target, _ in paths}
@@ -49,6 +50,7 @@ def test_each_path_in_a_string_exists(trees):
         assert attribute is None or attribute in names, f"{module} names {target}:{attribute}"
 
 
+@pytest.mark.slow
 def test_no_circle_if_paths_in_strings_count_as_imports(graph, trees):
     imports = {module: set(graph.find_modules_directly_imported_by(module)) for module in graph.modules}
     for module, target, _ in written_paths(trees):

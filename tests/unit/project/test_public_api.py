@@ -5,6 +5,8 @@ import re
 import subprocess
 import sys
 
+import pytest
+
 from tests.public_api import PUBLIC_PATHS
 from tests.signatures import breaking_changes, current_signatures, pinned_signatures
 from tests.support.repository import ROOT
@@ -29,6 +31,7 @@ def test_each_exported_name_is_listed():
     assert exported - set(PUBLIC_PATHS) == set()
 
 
+@pytest.mark.slow
 def test_public_names_import_in_a_new_process():
     source = "\n".join("from {} import {}".format(*path.split(":")) for path in reversed(PUBLIC_PATHS))
     result = subprocess.run([sys.executable, "-c", source], capture_output=True, text=True, timeout=120, check=False)

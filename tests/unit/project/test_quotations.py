@@ -4,6 +4,8 @@ import ast
 import re
 from collections.abc import Iterator
 
+import pytest
+
 from tests.support.repository import ROOT
 
 
@@ -29,6 +31,7 @@ def has_string(source: str, text: str) -> bool:
     return False
 
 
+@pytest.mark.slow
 def test_troubleshooting_quotes_real_messages() -> None:
     sources = [path.read_text(encoding="utf-8") for path in (ROOT / "lmres").rglob("*.py")]
     messages = list(quoted_messages())

@@ -116,6 +116,7 @@ def is_name(text: str) -> bool:
     return any(resolves(".".join([start, *rest])) for start in starts)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("page", PAGES, ids=page_name)
 def test_files_and_names_in_backticks_exist(page: Path) -> None:
     files = {text for text in quoted(page) if FILE.fullmatch(text)}
@@ -159,7 +160,6 @@ def test_a_behaviour_is_a_short_path_of_functions_that_exist(title: str) -> None
 
 
 def test_each_guarantee_names_a_test() -> None:
-    """``tests/check/test_seconds.py`` checks that these exist and are run."""
     text = (ROOT / "docs" / "guarantees.md").read_text(encoding="utf-8")
     rows = [
         line for line in text.splitlines() if line.startswith("| ") and "tested by" not in line and "---" not in line
@@ -167,3 +167,6 @@ def test_each_guarantee_names_a_test() -> None:
     assert len(rows) > 10
     for row in rows:
         assert re.search(r"`test_\w+\.test_\w+`", row), row
+    files = list((ROOT / "tests").rglob("test_*.py"))
+    for module, function in re.findall(r"`(test_\w+)\.(test_\w+)`", text):
+        assert any(f"def {function}(" in file.read_text() for file in files if file.stem == module), function

@@ -56,6 +56,7 @@ def emitted() -> dict[str, set[str]]:
     return found
 
 
+@pytest.mark.slow
 def test_the_table_of_events_has_every_event_and_no_other() -> None:
     found = emitted()
     assert set(found) == set(EVENTS)

@@ -143,6 +143,7 @@ def test_a_control_cycle_that_is_interrupted_anywhere_still_succeeds(engine: Sto
     assert generation(a) == 2
 
 
+@pytest.mark.slow
 def test_in_a_large_run_agents_that_do_not_decide_freeze_too(engine: StoreEngine) -> None:
     nodes = nodes_of(engine, "ABCDEFGHIJabcdefghijklmnopqrstuvwxyz", min_nodes=34)
     let_tell(nodes, ms=3000)

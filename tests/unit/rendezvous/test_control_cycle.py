@@ -114,6 +114,7 @@ def test_a_node_that_fell_silent_just_before_the_first_safe_snapshot_is_not_awai
     assert KEYS.key(Gone, "b") in stored(engine)
 
 
+@pytest.mark.slow
 def test_an_agent_can_join_a_large_run_after_many_failures(engine: StoreEngine) -> None:
     """It reads all records in one answer. Here, 300 ranks lose their connections in each generation."""
     a, b = running(engine, "a", "b")

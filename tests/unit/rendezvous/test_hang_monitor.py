@@ -600,6 +600,7 @@ def test_the_short_reports_of_a_large_run_still_name_the_rank_that_hangs(hosts: 
     assert diagnosis.verdict == "attributed" and [suspect.rank for suspect in diagnosis.suspects] == [hung]
 
 
+@pytest.mark.slow
 def test_every_report_fits_into_a_record() -> None:
     mark = CollectiveRecord(number=1, op="\u0101" * 32, shape="\u0101" * 40, step=1)
     groups = tuple(GroupObservation(name="\u0101" * 64, ranks=(), entered=1, left=0, recent=(mark,)) for _ in range(16))
@@ -649,6 +650,7 @@ def test_a_failed_thread_is_reported_once_and_replaced_in_the_next_generation(sc
     assert not any(t.name == "lmres-scout" for t in threading.enumerate())
 
 
+@pytest.mark.slow
 def test_exit_handlers_have_two_hours(scene: Scene) -> None:
     for worker in scene.workers:
         worker.progress.view = view(2, T0, in_exit_handlers=True)
@@ -703,6 +705,7 @@ class Stuck(Scene):
         return has_alarm
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("phase", ["user", "loader", "forward", "backward", "optimizer", "checkpoint_io"])
 @pytest.mark.parametrize(
     ("pause_s", "stacks", "device", "has_alarm"),
@@ -811,6 +814,7 @@ def test_after_an_awaited_pause_the_timeout_is_twice_as_long_as_that_pause(monke
     assert scene.has_alarm_in(4_100, RARE)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("state", "timeout_s"), [("T", 60), ("t", 7_200)])
 def test_a_stopped_process_is_stuck_unless_a_debugger_holds_it(
     monkeypatch: pytest.MonkeyPatch, state: str, timeout_s: int
@@ -820,6 +824,7 @@ def test_a_stopped_process_is_stuck_unless_a_debugger_holds_it(
     assert Stuck(monkeypatch).has_alarm_in(timeout_s + 2, None)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("pause_s", "phase", "is_forced"), [(590, "user", False), (602, "user", True), (602, "collective", False)]
 )

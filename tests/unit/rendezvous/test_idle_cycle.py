@@ -5,6 +5,8 @@ The work is measured in executed lines.
 
 import sys
 
+import pytest
+
 from lmres.rendezvous.agent.node import usable_agents
 from lmres.store.tcp.engine import StoreEngine
 from tests.unit.rendezvous.kit import INTERVAL, Node, let
@@ -37,5 +39,6 @@ def lines_of_a_round(hosts: int) -> int:
     return len(lines)
 
 
+@pytest.mark.slow
 def test_a_heartbeat_does_not_grow_with_the_run() -> None:
     assert lines_of_a_round(100) < lines_of_a_round(34) + 66, "one line for each further host would show"

@@ -66,6 +66,7 @@ print(sum(len(files) for _, _, files in os.walk(sys.argv[1])))
 """
 
 
+@pytest.mark.slow
 def test_a_full_disk_keeps_no_torn_copy(tmp_path):
     unshare = ["unshare", "--map-root-user", "--mount", "sh", "-ec"]
     mount = 'mount -t tmpfs -o size=4m none "$0"'

@@ -57,6 +57,7 @@ def formed(engine: StoreEngine, count: int, *, standbys: int = 0) -> list[Node]:
     return nodes
 
 
+@pytest.mark.slow
 def test_the_work_of_the_store_grows_like_the_number_of_agents() -> None:
     small, large = Counting(), Counting()
     formed(small, 48)
@@ -65,6 +66,7 @@ def test_the_work_of_the_store_grows_like_the_number_of_agents() -> None:
     assert large.read[KEYS.key(Roster)] == large.read[KEYS.key(Plan, 1)] == 4 * 48
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("roster", ["whole", "damaged", "outdated"])
 def test_every_agent_knows_where_all_others_are(roster: str) -> None:
     engine = Counting()
@@ -89,6 +91,7 @@ def test_every_agent_knows_where_all_others_are(roster: str) -> None:
     assert roster != "whole" or not engine.read[KEYS.key(Member, nodes[21].name)]
 
 
+@pytest.mark.slow
 def test_before_the_first_plan_one_agent_finds_the_successors_of_all_deciders() -> None:
     engine = Counting()
     nodes = joined(engine, 59)[NUM_DECIDERS:]
@@ -135,6 +138,7 @@ def test_an_agent_that_was_too_slow_to_begin_the_run_registers_in_the_same_contr
     assert slow.agent.cache.registered
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("how", ["cleared", "begun again", "removed", "store restarted"])
 def test_what_was_deleted_between_two_tries_is_forgotten(how: str) -> None:
     engine = StoreEngine()
@@ -155,6 +159,7 @@ def test_what_was_deleted_between_two_tries_is_forgotten(how: str) -> None:
     assert late.agent.cache.registered and late.agent.view.member("n39") is None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("name", "size"), [("n39", 60), ("late", 61)], ids=["same name", "other configuration"])
 @pytest.mark.parametrize("alive", [True, False])
 def test_only_live_agents_keep_a_new_one_out(engine: StoreEngine, name: str, size: int, alive: bool) -> None:

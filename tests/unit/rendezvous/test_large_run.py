@@ -27,6 +27,7 @@ from lmres.store.tcp.engine import StoreEngine
 from tests.unit.rendezvous.kit import Node, let, put, running
 
 
+@pytest.mark.slow
 def test_the_bytes_of_an_agent_are_the_same_at_64_and_1024_hosts() -> None:
     small, large = measure(Run(64, deciders=1)), measure(Run(1024, deciders=1))
     assert small["plans"] == large["plans"] == 1
@@ -201,6 +202,7 @@ def test_a_packed_text_that_is_damaged_is_no_record(data: bytes) -> None:
         decode(Plan, json.dumps({"record": "Plan", "zlib": base64.b64encode(data).decode()}))
 
 
+@pytest.mark.slow
 def test_agents_that_take_over_from_leaving_observers_do_not_gather_again() -> None:
     nodes = running(StoreEngine(), *(f"n{i:02d}" for i in range(44)))
     deciders, last, others = nodes[:NUM_DECIDERS], nodes[-1], nodes[NUM_DECIDERS:-1]

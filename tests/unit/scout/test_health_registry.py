@@ -124,6 +124,7 @@ def test_doctor_samples_counters_twice(blocking: bool, tmp_path: Path, monkeypat
     assert reading.summary == "second"
 
 
+@pytest.mark.slow
 def test_readme_recipe_adds_an_opt_in_check(tmp_path: Path) -> None:
     readme = Path(scout.__file__).with_name("README.md").read_text()
     recipe = readme.partition("## Add a health check")[2]
