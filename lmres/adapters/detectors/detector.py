@@ -1,4 +1,4 @@
-"""The base class of a detector that runs in a worker. See "Add a detector in the worker" in ``lmres/README.md``."""
+"""The base class of a detector that runs in a worker. See "Add a detector in the worker" in ``CONTRIBUTING.md``."""
 
 import functools
 from dataclasses import dataclass

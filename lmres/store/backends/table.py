@@ -1,4 +1,4 @@
-"""The table of store types. To add one, see "Add a store type" in ``lmres/README.md``."""
+"""The table of store types. To add one, see "Add a store type" in ``CONTRIBUTING.md``."""
 
 from collections.abc import Mapping
 from typing import Final

@@ -1,4 +1,4 @@
-"""The recipe for a detector in ``lmres/README.md`` works as it is written."""
+"""The recipe for a detector in ``CONTRIBUTING.md`` works as it is written."""
 
 import pytest
 

@@ -52,7 +52,7 @@ def test_the_core_names_no_class_of_a_framework() -> None:
         file = path.relative_to(ROOT / "lmres").as_posix()
         if not file.startswith((*NOT_CORE, PATCH_TABLE)):
             found.update((file, name) for name in names_in(path.read_text("utf-8")) if pattern.fullmatch(name))
-    assert found == set(EXCEPTIONS), "declare the property in the adapter: see 'Add a framework' in lmres/README.md"
+    assert found == set(EXCEPTIONS), "declare the property in the adapter: see 'Add a framework' in CONTRIBUTING.md"
 
 
 @pytest.mark.parametrize(

@@ -125,7 +125,7 @@ def test_files_and_names_in_backticks_exist(page: Path) -> None:
     assert sorted(missing) == []
 
 
-@pytest.mark.parametrize("page", [page for page in PAGES if page.name == "README.md"], ids=page_name)
+@pytest.mark.parametrize("page", [p for p in PAGES if p.name in ("README.md", "CONTRIBUTING.md")], ids=page_name)
 def test_the_code_of_a_readme_can_be_imported(page: Path) -> None:
     """Imports and classes are run. Other statements are fragments, whose variables the page does not define."""
     found = re.findall(r"^( *```python\n.*?)^ *```", page.read_text(encoding="utf-8"), re.MULTILINE | re.DOTALL)
