@@ -57,10 +57,20 @@ def differences(
         clean = {name: _part_in(content, found[name]) for name, content in clean.items() if name in found}
     return [
         str(finding)
-        for finding in compare_named(clean, found)
-        if not any(fnmatch(finding.name, pattern) for pattern in varies)
-        and not (finding.kind == "repeated_lines" and all(_is_lost(line, lost) for line in finding.lines))
+        for finding in compare_named(_repeatable(clean, varies), _repeatable(found, varies))
+        if not (finding.kind == "repeated_lines" and all(_is_lost(line, lost) for line in finding.lines))
     ]
+
+
+def _repeatable(left: Left, varies: Sequence[str]) -> Left:
+    def is_kept(name: str) -> bool:
+        return not any(fnmatch(name, pattern) for pattern in varies)
+
+    kept = {name: content for name, content in left.items() if is_kept(name)}
+    for name, content in kept.items():
+        if isinstance(content, dict):
+            kept[name] = {item: value for item, value in content.items() if is_kept(f"{name}:{item}")}
+    return kept
 
 
 def _part_in(content: Content, found: Content) -> Content:

@@ -28,7 +28,8 @@ class Row:
     ``steps``: those to resume from. ``first``: the steps that a sample takes before others. ``kills``: for each run
     under an agent, the steps after which a worker dies. ``interval``: steps between captures. ``again``: variables that
     differ after the restart. ``needs_files``: the program reads what it wrote, so it cannot continue in an empty
-    folder. ``varies``: patterns of files that differ between two clean runs. ``is_seeded``: two clean runs end alike.
+    folder. ``varies``: patterns of the files, or of ``FILE:ITEM``, that differ between two clean runs. ``is_seeded``:
+    two clean runs end alike.
     ``imports``: the modules that its nursery imports. ``server``: the other side of its requests.
     ``settings``: those of the worker that differ from the usual ones. ``device_seed``: run on the simulated GPU, with
     this seed for its timing and noise. ``true_alarms``: parts of the messages that the program really deserves.

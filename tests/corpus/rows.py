@@ -323,7 +323,19 @@ def library(program: str, variants: str, *imports: str, **columns: Any) -> list[
 
 TRL = ("trl.trainer.sft_trainer", "trl.trainer.dpo_trainer", "transformers.models.gpt2.modeling_gpt2")
 LIBRARIES = [
-    *library("mmengine_runner.py", "epochs, iterations", "mmengine.runner", varies=["out/2*", "*/last_checkpoint"]),
+    *library(
+        "mmengine_runner.py",
+        "epochs, iterations",
+        "mmengine.runner",
+        varies=[
+            "out/2*",
+            "*/last_checkpoint",
+            "*.pth:*experiment_name",
+            "*.pth:meta.time",
+            "*.pth:*.eta",
+            "*time._log_history",
+        ],
+    ),
     *library("ignite_engine.py", "", "ignite.engine", "ignite.handlers", save=17),
     *library("speechbrain_brain.py", ", --checkpoints", "speechbrain", save=17, varies=["*/CKPT.yaml"]),
     *library("timm_loop.py", "", "timm", save=17),
