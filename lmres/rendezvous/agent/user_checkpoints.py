@@ -195,14 +195,15 @@ def _dispose_of(torn: Path, *, keep_shards: bool) -> str:
     """Move a torn checkpoint aside, and delete what is not worth its space. Return its new path, if it has one."""
     unreadable = list(filter(_is_truncated, _files_in(torn))) if keep_shards else _unreadable_files(torn)
     earlier_copies = _earlier_copies(torn)
-    if unreadable and not _has_room(torn.parent, sum(file.stat().st_size for file in unreadable)):
+    needs_room = unreadable and not _has_room(torn.parent, sum(file.stat().st_size for file in unreadable))
+    if needs_room:
         for file in unreadable:
             file.unlink()
         _remove_empty_directories(torn)
         log.warning("the program's checkpoint %s is incomplete and its disk is full; deleted its truncated files", torn)
 
     destination = ""
-    if torn.exists():
+    if not needs_room or torn.exists():  # this raises FileNotFoundError if another agent was quicker
         destination = str(_move_aside(torn))
         log.warning("the program's checkpoint %s is incomplete, and was moved to %s", torn, destination)
     for earlier in earlier_copies:

@@ -6,6 +6,7 @@ import sys
 
 import pytest
 
+from lmres.rendezvous.agent import user_checkpoints
 from lmres.rendezvous.agent.user_checkpoints import move_torn
 
 
@@ -44,6 +45,12 @@ def test_the_only_readable_copy_of_a_file_is_never_deleted(tmp_path):
         made(tmp_path / "out/step_5", *names)
         move_torn([str(tmp_path / "out/step_5/empty.pt")])
     assert files_in(tmp_path) == ["empty.pt", "model.pt"]
+
+
+def test_a_checkpoint_that_another_agent_has_just_moved_is_not_reported_as_deleted(tmp_path, monkeypatch):
+    made(tmp_path, "out/step_5/model.pt", "out/step_5/empty.pt")
+    monkeypatch.setattr(user_checkpoints, "_has_room", lambda folder, _: (folder / "step_5").rename(tmp_path / "moved"))
+    assert move_torn([str(tmp_path / "out/step_5/empty.pt")]) == []
 
 
 FILLS_THE_DISK = """
