@@ -184,7 +184,7 @@ def _fix(variables: Sequence[LostVariable], *, is_declared: bool) -> str:
         return f"the program depends on {outside}"
     name = re.sub(r" in \w+", "", variables[0].name)
     if not is_declared:
-        return f"lmres restores the program's variables, so `{name}` must get its value from {outside}"
+        return f"lmres restores the program's variables, so `{name}` evidently gets its value from {outside}"
 
     holder = re.split(r"\[", name)[0]
     owner, _, attribute = holder.rpartition(".")
