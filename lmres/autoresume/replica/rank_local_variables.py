@@ -103,6 +103,7 @@ class RankLocalVariables:
         self._engine = attachment.engine
         self._contents = attachment.contents
         self._checkpointer = attachment.checkpointer
+        self._signal_changes = attachment.signal_changes
         self._peers = peers
         self._history = VariableHistory()
         self._digests: dict[int, int] = {}
@@ -214,7 +215,8 @@ class RankLocalVariables:
         counters = self._scan(step, scan)
         if is_exchange:
             self._exchange(step, counters)
-        self.store.write_record(self._make_record(scan), must_wait=must_save)
+        if not self._signal_changes.changed_flag(frame):  # with that flag, the rank's next process would stop early
+            self.store.write_record(self._make_record(scan), must_wait=must_save)
         if is_exchange:
             self._choose_interval(step, start_s)
 
