@@ -50,7 +50,8 @@ class ProgramAttachment(Attachment):
             self.user_checkpoints.on_load = contents.inputs.record_load
             contents.inputs.start()
 
-        self.signal_changes = handlers = SignalChangeTracker(engine, contents, self.signals)
+        handlers = SignalChangeTracker(engine, contents, self.signals)
+        self.signal_changes = handlers
         self._source = ProgramSource(engine, self.guard, contents, self.hashes, handlers)
         self.user_checkpoints.register_save_hook(self._source.background.on_save)
         self.protect(self._source, DataSourceCounting(engine, self.guard, contents))
