@@ -56,8 +56,6 @@ def restore_sampler(loader: DataLoader, saved: bytes, own: bytes, own_sizes: tup
     # The first two classes are those of the batch sampler and the sampler.
     if not saved or (own and root_classes(saved)[:2] != root_classes(own)[:2]):
         return
-    if saved == save_sampler(loader):  # a restore would replace its tensors by copies, which then count as changed
-        return
     samplers = [getattr(sampler, "__dict__", {}) for sampler in (loader.batch_sampler, loader.sampler)]
     attributes = [dict(sampler) for sampler in samplers]
     sizes = sampler_sizes(loader)

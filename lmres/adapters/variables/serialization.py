@@ -76,7 +76,7 @@ def restore_objects(data: bytes, roots: Mapping[str, object]) -> dict[str, Any]:
     live_graph = walk(roots, Baseline()).graph
     withheld.reveal([graph], lambda: withheld.strings_in(live_graph))
     libraries = libraries_of(node.label for node in live_graph if node.data != NAMED)
-    writer = GraphWriter(graph, TensorWriter(tensors), WriteRules(libraries=libraries))
+    writer = GraphWriter(graph, TensorWriter(tensors, keeps_equal=True), WriteRules(libraries=libraries))
     restored = writer.write(roots)
     if writer.problems:
         raise ValueError(writer.problems[0])

@@ -1080,6 +1080,9 @@ class GraphWriter:
         if is_constant or (info.source == ValueSource.VIEW and (is_from_setup or is_static)):
             return live
 
+        if self._tensors.keeps(node, template):
+            return template
+
         rebinds = self._rules.is_at_forward and live is not MISSING and id(live) not in baselines.ids
         if info.source == ValueSource.VIEW:
             base = self._rules.in_place.get(id(getattr(live, "_base", None)), MISSING)

@@ -27,6 +27,7 @@ class TensorWriter:
         stored: The captured tensors by name.
         strides: The original strides of the tensors that were not contiguous, by name.
         on_backward: Called if a backward pass reaches a restored tensor whose autograd graph was lost.
+        keeps_equal: Whether a live tensor or array that has the stored bytes stays, in place of a copy.
     """
 
     def __init__(
@@ -34,6 +35,8 @@ class TensorWriter:
         stored: Mapping[str, torch.Tensor],
         strides: Mapping[str, list[int]] | None = None,
         on_backward: Callable[[], None] = lambda: None,
+        *,
+        keeps_equal: bool = False,
     ) -> None:
         self.shards: dict[str, torch.Tensor] = {}
         """The live tensors that ``capture.restore`` must fill, by stored name. Only that module can combine shards."""
@@ -42,6 +45,24 @@ class TensorWriter:
         self._on_backward = on_backward
         self._written: dict[int, tuple[torch.Tensor, int]] = {}
         self._parameters: list[torch.Tensor] = []
+        self._keeps_equal = keeps_equal
+        self._kept: dict[int, GraphNode] = {}
+
+    def keeps(self, node: GraphNode, live: Any) -> bool:
+        """Return whether ``live`` already is the stored tensor or array. It cannot stand for two of them."""
+        info = TensorNodeData(*node.data)
+        if not self._keeps_equal or info.source != ValueSource.STORED or info.grad or info.device == "cuda":
+            return False
+        stored = self.stored_values(info)
+        if node.kind is Kind.TENSOR and type(live) is torch.Tensor and not info.subclass:
+            is_plain = live.is_cpu and live.layout is torch.strided and live.is_contiguous() and not live.requires_grad
+            raw = as_bytes(live) if is_plain and live.dtype == stored.dtype else None
+        elif node.label == "numpy:ndarray" and type(live) is sys.modules["numpy"].ndarray:
+            raw = live.tobytes() if live.dtype == _numpy_dtype(info) else None
+        else:
+            return False
+        is_equal = list(live.shape) == info.shape and raw == as_bytes(stored)
+        return is_equal and self._kept.setdefault(id(live), node) is node
 
     def model_tensor(self, node: GraphNode, live: object, *, may_build: bool) -> torch.Tensor:
         """Find or allocate a model's tensor. Its values are filled in when the model is restored.

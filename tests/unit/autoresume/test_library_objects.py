@@ -225,6 +225,17 @@ def test_a_sampler_that_holds_such_an_object_is_restored_without_a_baseline():
     assert now.engine.draw() == then.engine.draw()
 
 
+def test_a_sampler_keeps_the_data_that_has_not_changed():
+    """Copies would count as changed samples, which a joining replica cannot get."""
+    then, now = (SimpleNamespace(x=torch.arange(8.0), y=np.arange(8), seen=torch.zeros(2), epoch=0) for _ in range(2))
+    then.epoch, then.best, then.order = 3, torch.zeros(2), torch.tensor([1, 0])
+    now.best, now.order = now.seen, torch.tensor([0, 1])
+    x, y, order = now.x, now.y, now.order
+    restore_objects(serialize_objects({"sampler": then})[0], {"sampler": now})
+    assert now.x is x and now.y is y and now.epoch == 3 and now.best is not now.seen
+    assert now.order.tolist() == [1, 0] and order.tolist() == [0, 1]
+
+
 @pytest.mark.parametrize("is_from_setup", [True, False])
 def test_a_checksum_is_named(is_from_setup):
     def loop(held):
