@@ -215,8 +215,7 @@ class RankLocalVariables:
         counters = self._scan(step, scan)
         if is_exchange:
             self._exchange(step, counters)
-        if not self._signal_changes.changed_flag(frame):  # with that flag, the rank's next process would stop early
-            self.store.write_record(self._make_record(scan), must_wait=must_save)
+        self._publish(self._make_record(scan), frame, must_wait=must_save)
         if is_exchange:
             self._choose_interval(step, start_s)
 
@@ -358,7 +357,11 @@ class RankLocalVariables:
         self._counters_due_s = time.monotonic() + self.store.world_size / MAX_SCANS_PER_S
         batch_counts = reader.read_batch_counts(self._contents.passes)
         record = CounterRecord(step, self._history.outer.number, reader.read_positions(frame), batch_counts)
-        self.store.write_record(record, must_wait=False)
+        self._publish(record, frame, must_wait=False)
+
+    def _publish(self, record: RankRecord | CounterRecord, frame: FrameType, *, must_wait: bool) -> None:
+        if not self._signal_changes.changed_flag(frame):  # with that flag, the rank's next process would stop early
+            self.store.write_record(record, must_wait=must_wait)
 
     def _exchange(self, step: int, counters: Counters) -> None:
         history = self._history

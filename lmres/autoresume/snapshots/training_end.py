@@ -67,6 +67,8 @@ class TrainingEndHandler:
         """Whether the training loop has run all its iterations."""
         self._captured_step = -1
         """The step at which the end of an inner loop was captured."""
+        self._has_left_inner_loop = False
+        """Whether the program has broken out of an inner loop since a signal."""
 
     def set_empty_loop_callback(self, callback: Callable[[], None]) -> None:
         """Register a callback that runs if the training loop exits before this process has completed a step."""
@@ -85,7 +87,9 @@ class TrainingEndHandler:
         step = engine.steps
         made_no_steps = engine.steps == engine.started_at
         if loop_exit.is_inner:
-            if self._captured_step != step and not (signals is not None and signals.is_interrupted):
+            if signals is not None and signals.is_interrupted:
+                self._has_left_inner_loop |= not loop_exit.is_count_exhausted
+            elif self._captured_step != step:
                 self._capture_final_step(self._classifier.classify_inner, frame, loop_exit)
             return
 
@@ -100,6 +104,7 @@ class TrainingEndHandler:
                     signals.report_interruption()
                     return
                 signals.clear_received()
+            self._has_left_inner_loop = False
 
         if self._is_premature(frame, loop_exit):
             self._verifier.required_steps.on_early_loop_exit(step)
@@ -134,7 +139,8 @@ class TrainingEndHandler:
     def _was_ended_by_signal(self, signals: SignalDeferrer, loop_exit: LoopExit, *, has_changes: bool) -> bool:
         """Return whether a loop that ended after a signal was interrupted, rather than complete."""
         if self._engine.loops.inner_loop_may_exit_early():
-            was_cut_short = has_changes or not signals.has_local_signal
+            has_reacted = self._has_left_inner_loop and not signals.has_expired  # its flag may be invisible: an Event
+            was_cut_short = has_changes or has_reacted or not signals.has_local_signal
         else:
             was_cut_short = has_changes and not loop_exit.iterators
         # The program handled a request such as "save now" long ago and continued training.

@@ -137,6 +137,17 @@ def test_a_flag_that_follows_from_a_signal_is_not_captured(tmp_path: Path, way: 
         )
 
 
+def test_an_event_that_ends_only_the_inner_loop_is_no_success(tmp_path: Path) -> None:
+    """The outer loop then runs to its end without a step, and no rank sees a changed variable."""
+    with running(tmp_path, "late_stop.py", "inner", env={"STEP_S": "0.25"}) as run:
+        run.cluster.form("a", "b")
+        wait_for_interception(run)
+        for node in run.cluster.active(1).values():
+            os.kill(node.worker_pids(1)[0], signal.SIGTERM)
+        run.assert_bitwise()
+        assert "handles SIGTERM" in run.logs()
+
+
 def test_a_handler_may_run_while_lmres_reads_the_flags(tmp_path: Path) -> None:
     with running(tmp_path, "late_stop.py", "tensor", env={"STEP_S": "0.25", "SLOW_WALK": "1"}) as run:
         run.cluster.form("a", "b")
@@ -164,11 +175,16 @@ def test_variables_that_change_by_chance_after_a_signal_do_not_end_the_captures(
         assert node.wait_event("plan_committed", to_generation=2)["recovery_step"] > 100
 
 
-@pytest.mark.parametrize("way", ["limit", "inner"])
-def test_a_replica_that_stops_for_the_signal_of_another_has_not_finished(tmp_path: Path, way: str) -> None:
-    with running(tmp_path, "late_stop.py", way, policy="mode: quorum\n", env={"STEP_S": "0.25"}) as run:
+@pytest.mark.parametrize(("way", "joins"), [("limit", True), ("limit", False), ("inner", False)])
+def test_a_replica_that_stops_for_the_signal_of_another_has_not_finished(tmp_path: Path, way: str, joins: bool) -> None:
+    """To join with the variables that it recorded before the restart, a replica dies in its first step after it."""
+    env = {"STEP_S": "0.25", "DIES_IN": "2 3" if joins else ""}  # the replicas restart in either order
+    with running(tmp_path, "late_stop.py", way, policy="mode: quorum\n", env=env) as run:
         nodes = run.cluster.form("a", "b")
         wait_for_interception(run)
         os.kill(run.cluster.active(1)[1].worker_pids(1)[0], signal.SIGTERM)
-        assert [node.wait_exit() for node in nodes] == [0, 0] and "handles SIGTERM" in run.logs()
-        assert set(run.printed()) == set(range(1, STEPS + 1)), run.logs()
+        assert [node.wait_exit() for node in nodes] == [0, 0], run.logs()
+        logs = "".join(node.log for node in nodes)
+        assert "handles SIGTERM" in logs and "failed to load" not in logs, logs
+        assert "rejoined the quorum" in logs or not joins, logs
+        assert [max(run.printed(rank)) for rank in (0, 1)] == [STEPS, STEPS], logs

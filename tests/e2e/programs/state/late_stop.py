@@ -76,6 +76,8 @@ def main():
             loss.backward()
             if os.environ.get("AT_ONCE") and (step, dist.get_rank(), os.environ["LMRES_GENERATION"]) == (0, 1, "1"):
                 signal.raise_signal(signal.SIGTERM)
+            if dist.get_rank() == 1 and os.environ["LMRES_GENERATION"] in os.environ.get("DIES_IN", "").split():
+                signal.raise_signal(signal.SIGKILL)
             optimizer.step()
             optimizer.zero_grad()
             step += 1
