@@ -14,5 +14,5 @@ environment. Each launcher configures itself independently, in this order:
 4. ``ledger`` distinguishes a retry from a new training run with the same command.
 
 Two later checks catch a wrong choice: the agents compare their run ids (``rendezvous.agent.launch_check``), and each
-worker compares its setup with the one recorded in the snapshot (``autoresume.resume.identity``).
+worker compares its setup with the one recorded in the snapshot (``autoresume.resume.choosing.identity``).
 """

@@ -479,7 +479,7 @@ def _attach(job: dict[str, Any], rank: int) -> Any:
         os._exit(1)
 
     if previous := os.environ.pop("KIT_PREVIOUS_SOURCE", ""):  # an agent would have kept both versions
-        from lmres.autoresume.resume import update
+        from lmres.autoresume.resume.updating import update
 
         update.edited_files = lambda: [(job["program"], previous.encode(), Path(job["program"]).read_bytes())]
 

@@ -1,6 +1,6 @@
 """Record what a program's setup reads: files, environment variables and arguments.
 
-Only digests are kept, because the values may be secrets. ``autoresume.resume.identity`` compares them between jobs.
+Only digests are kept, because the values may be secrets. ``resume.choosing.identity`` compares them between jobs.
 """
 
 import builtins

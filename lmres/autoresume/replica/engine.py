@@ -27,8 +27,8 @@ from lmres.autoresume.replica.joining import Donors, JoiningReplica
 from lmres.autoresume.replica.rank_local_variables import Peers, RankLocalVariables
 from lmres.autoresume.replica.source_lines import current_call
 from lmres.autoresume.replica.variable_store import VariableStore
-from lmres.autoresume.resume.program_writer import ProgramWriter
-from lmres.autoresume.resume.writers import choose_writer
+from lmres.autoresume.resume.restoring.program_writer import ProgramWriter
+from lmres.autoresume.resume.restoring.writers import choose_writer
 from lmres.autoresume.snapshots.captured import SnapshotReader
 from lmres.errors import LmresError, ResumeError, StateError
 from lmres.gemini.client.worker import NoVault, WorkerVault

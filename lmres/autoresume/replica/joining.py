@@ -43,16 +43,17 @@ from lmres.autoresume.replica.current_item import rewind_loop
 from lmres.autoresume.replica.own_values import OwnValues
 from lmres.autoresume.replica.rank_local_variables import RankLocalVariables
 from lmres.autoresume.replica.restore_rules import DonorRules, FetchedBatches, LocalSnapshotRules
-from lmres.autoresume.resume import restore, stateful_files
 from lmres.autoresume.resume.attempt import ResumeAttempt
-from lmres.autoresume.resume.cross_rank import CrossRankRules
-from lmres.autoresume.resume.deferred_reads import DeferredReads
-from lmres.autoresume.resume.program_writer import ProgramWriter
-from lmres.autoresume.resume.sandbox import Sandbox
-from lmres.autoresume.resume.seeker import Seeker
-from lmres.autoresume.resume.setup_changes import SetupChanges
-from lmres.autoresume.resume.update import ProgramUpdate, read_edit
-from lmres.autoresume.resume.writers import choose_writer
+from lmres.autoresume.resume.checkpoint_reads.deferred_reads import DeferredReads
+from lmres.autoresume.resume.comparing.setup_changes import SetupChanges
+from lmres.autoresume.resume.other_ranks.cross_rank import CrossRankRules
+from lmres.autoresume.resume.restoring import restore
+from lmres.autoresume.resume.restoring.program_writer import ProgramWriter
+from lmres.autoresume.resume.restoring.writers import choose_writer
+from lmres.autoresume.resume.seeking.seeker import Seeker
+from lmres.autoresume.resume.side_effects import stateful_files
+from lmres.autoresume.resume.side_effects.sandbox import Sandbox
+from lmres.autoresume.resume.updating.update import ProgramUpdate, read_edit
 from lmres.autoresume.snapshots.captured import ArrivingSnapshot, SnapshotReader
 from lmres.autoresume.snapshots.contents import ARGUMENTS_ROOT, ENDED_LOOPS_ROOT
 from lmres.errors import ResumeError, StateError

@@ -1,6 +1,6 @@
 """The rules for applying a donor's variables to a joining replica, which repeats that until it has caught up.
 
-They extend the rules of ``lmres.autoresume.resume.cross_rank`` in three ways:
+They extend the rules of ``lmres.autoresume.resume.other_ranks.cross_rank`` in three ways:
 
 1. The batch that the loop has already fetched stays in place across all restores. Its data loader refills it.
 2. A data stream is read forward from its current position.
@@ -16,7 +16,7 @@ from lmres.adapters.loaders.passes import LoaderPosition, LoaderTracker, get_loa
 from lmres.adapters.variables.nodes import Graph, Kind
 from lmres.adapters.variables.tensors import SOURCE_FIELD, WHERE_FIELD, ValueSource
 from lmres.adapters.variables.walk import WalkResult
-from lmres.autoresume.resume.cross_rank import CrossRankRules, may_be_batch
+from lmres.autoresume.resume.other_ranks.cross_rank import CrossRankRules, may_be_batch
 from lmres.autoresume.snapshots.captured import SnapshotReader
 from lmres.autoresume.snapshots.contents import ProgramContents
 

@@ -22,7 +22,7 @@ from lmres.adapters.variables.scopes import GENERIC_MODULES, Scope, scopes
 from lmres.adapters.variables.serialization import restore_objects, serialize_objects
 from lmres.adapters.variables.tensors import SOURCE_FIELD, WHERE_FIELD, ValueSource
 from lmres.autoresume.program.source import SourceLoop
-from lmres.autoresume.resume.cross_rank import may_be_batch
+from lmres.autoresume.resume.other_ranks.cross_rank import may_be_batch
 from lmres.autoresume.snapshots.contents import ProgramContents
 
 CYCLE = "itertools:cycle"

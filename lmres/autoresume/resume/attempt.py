@@ -28,11 +28,11 @@ from lmres.adapters.verification import ranks
 from lmres.adapters.verification.step_hashes import StepHashes
 from lmres.adapters.verification.verifier import ResumeVerifier
 from lmres.autoresume.program.engine import ProgramEngine
-from lmres.autoresume.resume.deferred_reads import DeferredReads
-from lmres.autoresume.resume.resizing import ResizeRules
-from lmres.autoresume.resume.sandbox import Sandbox
-from lmres.autoresume.resume.seeker import Seeker
-from lmres.autoresume.resume.setup_changes import SetupChanges
+from lmres.autoresume.resume.checkpoint_reads.deferred_reads import DeferredReads
+from lmres.autoresume.resume.comparing.setup_changes import SetupChanges
+from lmres.autoresume.resume.other_ranks.resizing import ResizeRules
+from lmres.autoresume.resume.seeking.seeker import Seeker
+from lmres.autoresume.resume.side_effects.sandbox import Sandbox
 from lmres.autoresume.snapshots.captured import ArrivingSnapshot, SnapshotReader
 from lmres.autoresume.snapshots.contents import ENDED_LOOPS_ROOT, ProgramContents
 from lmres.autoresume.snapshots.stop_cause import recorded_stop

@@ -47,25 +47,21 @@ from lmres.autoresume.program.engine import ProgramEngine
 from lmres.autoresume.program.hyperparameters import HyperparameterUpdater
 from lmres.autoresume.program.outputs import places
 from lmres.autoresume.program.source import SourceLoop
-from lmres.autoresume.resume import (
-    earlier_outputs,
-    hiding,
-    restore,
-    setup_data,
-    warmup,
-)
+from lmres.autoresume.resume import hiding
 from lmres.autoresume.resume.attempt import VARIABLES_LABEL, ResumeAttempt, VariableWriter
-from lmres.autoresume.resume.checkpoint_choice import CheckpointChoice
-from lmres.autoresume.resume.deferred_reads import DeferredReads
-from lmres.autoresume.resume.identity import check_new_job
-from lmres.autoresume.resume.program_writer import ProgramWriter
-from lmres.autoresume.resume.restore_point import RestorePoint
-from lmres.autoresume.resume.sandbox import Sandbox
-from lmres.autoresume.resume.seeker import Seeker
-from lmres.autoresume.resume.setup_changes import SetupChanges
+from lmres.autoresume.resume.checkpoint_reads.deferred_reads import DeferredReads
+from lmres.autoresume.resume.choosing.checkpoint_choice import CheckpointChoice
+from lmres.autoresume.resume.choosing.identity import check_new_job
+from lmres.autoresume.resume.comparing.setup_changes import SetupChanges
+from lmres.autoresume.resume.restoring import earlier_outputs, restore, setup_data
+from lmres.autoresume.resume.restoring.program_writer import ProgramWriter
+from lmres.autoresume.resume.restoring.restore_point import RestorePoint
+from lmres.autoresume.resume.restoring.writers import choose_writer
+from lmres.autoresume.resume.seeking.seeker import Seeker
+from lmres.autoresume.resume.side_effects.sandbox import Sandbox
 from lmres.autoresume.resume.strategy import choose_attempt
-from lmres.autoresume.resume.update import ProgramUpdate, read_edit
-from lmres.autoresume.resume.writers import choose_writer
+from lmres.autoresume.resume.updating.update import ProgramUpdate, read_edit
+from lmres.autoresume.resume.warming import warmup
 from lmres.autoresume.snapshots.captured import ArrivingSnapshot
 from lmres.autoresume.snapshots.contents import ProgramContents, optimizer_state_tensors
 from lmres.errors import CallError, ResumeError, StateError, StateMismatch

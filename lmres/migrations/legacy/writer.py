@@ -47,10 +47,10 @@ from lmres.adapters.variables.write import TooShort
 from lmres.autoresume.program import hyperparameters
 from lmres.autoresume.program.engine import ProgramEngine
 from lmres.autoresume.program.outputs import places
-from lmres.autoresume.resume import restore
 from lmres.autoresume.resume.attempt import MAX_ITEMS_PER_STEP, ResumeAttempt, VariableWriter
-from lmres.autoresume.resume.seeker import Seeker
-from lmres.autoresume.resume.setup_changes import SetupChanges
+from lmres.autoresume.resume.comparing.setup_changes import SetupChanges
+from lmres.autoresume.resume.restoring import restore
+from lmres.autoresume.resume.seeking.seeker import Seeker
 from lmres.autoresume.snapshots.contents import ENDED_LOOPS_ROOT
 from lmres.errors import StateMismatch
 from lmres.migrations.legacy import conversion, paths

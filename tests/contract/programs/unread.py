@@ -23,7 +23,7 @@ from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
 
 case, WIDTH = sys.argv[1], 129  # shards of different sizes
-if case != "small" and (unread := sys.modules.get("lmres.autoresume.resume.deferred_reads")):
+if case != "small" and (unread := sys.modules.get("lmres.autoresume.resume.checkpoint_reads.deferred_reads")):
     unread.MIN_MEAN_BYTES = 0  # as for a model of a real size
 dist.init_process_group("gloo")
 PLACE = os.path.abspath("../r0/own") if case != "sharded" else os.environ["OWN"]

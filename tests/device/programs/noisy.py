@@ -13,8 +13,8 @@ import fakecuda  # noqa: F401
 import torch
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
-from lmres.autoresume.resume import warmup
-from lmres.autoresume.resume.program_writer import ProgramWriter
+from lmres.autoresume.resume.restoring.program_writer import ProgramWriter
+from lmres.autoresume.resume.warming import warmup
 
 
 @torch.no_grad()

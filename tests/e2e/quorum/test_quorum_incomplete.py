@@ -91,7 +91,7 @@ while True:
     ("owner", "method", "error"),
     [
         ("lmres.adapters.capture.restore:_RestorePlan", "copy", "RuntimeError('planted')"),
-        ("lmres.autoresume.resume.program_writer:ProgramWriter", "check_objects", "TookTooLong(30)"),
+        ("lmres.autoresume.resume.restoring.program_writer:ProgramWriter", "check_objects", "TookTooLong(30)"),
     ],
     ids=["error", "time limit"],
 )

@@ -18,7 +18,7 @@ from lmres.adapters.capture.tensors import as_bytes
 from lmres.adapters.frameworks.builtin import FRAMEWORKS
 from lmres.adapters.schema.header import FORMAT
 from lmres.adapters.variables.scopes import Scope, scope_of
-from lmres.autoresume.resume.writers import choose_writer
+from lmres.autoresume.resume.restoring.writers import choose_writer
 from lmres.autoresume.snapshots.captured import SnapshotReader
 from lmres.errors import CaptureError
 from lmres.migrations import snapshots
@@ -98,7 +98,7 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import lmres.adapters.bootstrap.assemble, lmres.autoresume.attachment, lmres.autoresume.replica.engine
-from lmres.autoresume.resume.writers import choose_writer
+from lmres.autoresume.resume.restoring.writers import choose_writer
 from lmres.autoresume.snapshots.captured import SnapshotReader
 from tests.stored import kit
 

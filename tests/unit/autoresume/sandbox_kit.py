@@ -10,8 +10,8 @@ from typing import Any
 
 from lmres.adapters.schema.position import CallPath, LoopSite
 from lmres.autoresume.program.source import function_for_frame
-from lmres.autoresume.resume.sandbox import Sandbox
-from lmres.autoresume.resume.seeker import Seeker
+from lmres.autoresume.resume.seeking.seeker import Seeker
+from lmres.autoresume.resume.side_effects.sandbox import Sandbox
 
 
 class Way:

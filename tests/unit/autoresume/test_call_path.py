@@ -22,7 +22,7 @@ from lmres.adapters.schema.findings import Finding
 from lmres.adapters.schema.position import CallPath, LoopSite
 from lmres.autoresume.program.call_path import LoopTracker
 from lmres.autoresume.program.source import SourceLoop
-from lmres.autoresume.resume.seeker import Seeker
+from lmres.autoresume.resume.seeking.seeker import Seeker
 from tests.support.messages import mentions
 
 NO_SANDBOX: Any = SimpleNamespace(

@@ -31,7 +31,7 @@ from lmres.adapters.variables.walk import walk
 from lmres.adapters.variables.write import GraphWriter, WriteRules
 from lmres.adapters.variables.write_tensors import TensorWriter
 from lmres.autoresume.program.process import shift_timestamps
-from lmres.autoresume.resume.warmup_objects import WarmupObjects
+from lmres.autoresume.resume.restoring.warmup_objects import WarmupObjects
 from lmres.errors import CaptureError
 from tests.unit.autoresume.variables_kit import Program, carry, carry_new
 

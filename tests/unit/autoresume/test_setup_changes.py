@@ -13,8 +13,8 @@ from lmres.adapters.variables import compare
 from lmres.adapters.variables.difference import Description, VariableDifference
 from lmres.autoresume.program import process
 from lmres.autoresume.program.program_text import ProgramText
-from lmres.autoresume.resume.loaded_step import infer_step_from_counters
-from lmres.autoresume.resume.setup_changes import SetupChanges
+from lmres.autoresume.resume.choosing.loaded_step import infer_step_from_counters
+from lmres.autoresume.resume.comparing.setup_changes import SetupChanges
 from lmres.autoresume.snapshots.contents import numeric_cli_options
 from tests.unit.autoresume.variables_kit import Program
 

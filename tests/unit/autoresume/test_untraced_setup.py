@@ -6,7 +6,7 @@ import pytest
 
 from lmres.adapters.variables import frames
 from lmres.autoresume.interpose.tracing import Tracing, gettrace, settrace
-from lmres.autoresume.resume.untraced_setup import UntracedSetup
+from lmres.autoresume.resume.seeking.untraced_setup import UntracedSetup
 
 
 @pytest.fixture(autouse=True)

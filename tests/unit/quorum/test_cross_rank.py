@@ -10,7 +10,7 @@ import torch
 
 from lmres.adapters.capture import rng_seeds
 from lmres.adapters.variables.nodes import GraphNode, Kind
-from lmres.autoresume.resume.cross_rank import _shift_range
+from lmres.autoresume.resume.other_ranks.cross_rank import _shift_range
 
 
 @pytest.mark.parametrize(

@@ -1,7 +1,7 @@
 """Keep the files whose names a program uses again, because a resize has lowered its step counter.
 
-With more ranks, a counter that was at 207 may continue at 104 (``resume.progress``), and ``model-120.pt`` is saved a
-second time. Before Python code overwrites a numbered output from before the resize, that file is renamed to
+With more ranks, a counter that was at 207 may continue at 104 (``other_ranks.progress``), and ``model-120.pt`` is
+saved a second time. Before Python code overwrites a numbered output from before the resize, that file is renamed to
 ``NAME.before-restart-N``. A file such as ``best.pt`` is overwritten, as it would be without the resize.
 """
 

@@ -48,7 +48,7 @@ def parse(words=None):
 
 def main():
     options = parse()
-    if options.defer and (deferred_reads := sys.modules.get("lmres.autoresume.resume.deferred_reads")):
+    if options.defer and (deferred_reads := sys.modules.get("lmres.autoresume.resume.checkpoint_reads.deferred_reads")):
         deferred_reads.MIN_MEAN_BYTES = 0
     trainer = version.build(options)
     trainer.train()

@@ -27,7 +27,7 @@ from lmres.adapters.variables import values
 from lmres.adapters.variables.nodes import GraphNode, Kind, is_node
 from lmres.adapters.variables.tensors import TensorNodeData, ValueSource
 from lmres.adapters.variables.walk import WalkResult
-from lmres.autoresume.resume.progress import CapturedLoop
+from lmres.autoresume.resume.other_ranks.progress import CapturedLoop
 from lmres.autoresume.snapshots.captured import SnapshotReader
 from lmres.autoresume.snapshots.contents import ProgramContents
 

@@ -22,7 +22,7 @@ from lmres.adapters.variables.nodes import ATOMS, Atom, Kind, PickledNodeData, i
 from lmres.adapters.variables.tensors import TensorNodeData
 from lmres.adapters.variables.walk import WalkResult
 from lmres.adapters.verification import ranks
-from lmres.autoresume.resume.progress import is_scaled_length
+from lmres.autoresume.resume.other_ranks.progress import is_scaled_length
 from lmres.autoresume.snapshots.captured import SnapshotReader
 
 

@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import IO, NamedTuple
 
 from lmres.adapters.variables.write_tensors import restarted_files
-from lmres.autoresume.resume import stateful_files
+from lmres.autoresume.resume.side_effects import stateful_files
 
 
 class _ScratchFile(NamedTuple):

@@ -28,9 +28,9 @@ from lmres.autoresume.program import hyperparameters
 from lmres.autoresume.program.hyperparameters import HyperparameterUpdater
 from lmres.autoresume.program.inputs import hash_files
 from lmres.autoresume.resume.attempt import ResumeAttempt
-from lmres.autoresume.resume.edit import Edit
-from lmres.autoresume.resume.setup_changes import SetupChanges
-from lmres.autoresume.resume.trial_evidence import OBSERVED_STEPS, RateEvidence
+from lmres.autoresume.resume.comparing.edit import Edit
+from lmres.autoresume.resume.comparing.setup_changes import SetupChanges
+from lmres.autoresume.resume.updating.trial_evidence import OBSERVED_STEPS, RateEvidence
 from lmres.autoresume.snapshots.identity import describe_setup
 from lmres.errors import UpdateDiffers
 from lmres.link.messages import UpdatedSettings

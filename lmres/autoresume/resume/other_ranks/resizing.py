@@ -22,9 +22,9 @@ from lmres.adapters.variables.tensors import SOURCE_FIELD, TensorNodeData, Value
 from lmres.adapters.variables.walk import WalkResult
 from lmres.adapters.verification.verifier import ResumeVerifier, join_findings
 from lmres.autoresume.program.outputs import reused_names
-from lmres.autoresume.resume.cross_rank import CrossRankRules
-from lmres.autoresume.resume.new_ranks import NewRankValues
-from lmres.autoresume.resume.progress import ProgressRescaler
+from lmres.autoresume.resume.other_ranks.cross_rank import CrossRankRules
+from lmres.autoresume.resume.other_ranks.new_ranks import NewRankValues
+from lmres.autoresume.resume.other_ranks.progress import ProgressRescaler
 from lmres.autoresume.snapshots.captured import SnapshotReader
 from lmres.autoresume.snapshots.contents import ProgramContents
 from lmres.system.formatting import join_truncated

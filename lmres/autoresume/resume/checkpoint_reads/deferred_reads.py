@@ -46,7 +46,14 @@ from lmres.adapters.interpose.patches import skip_compilation
 from lmres.adapters.runtime.call_stack import is_user_file, module_of
 from lmres.adapters.variables import frames
 from lmres.autoresume.interpose import profile_hook
-from lmres.autoresume.resume.pending_reads import Load, PendingReads, Region, metadata_version, save_id_of, storage_id
+from lmres.autoresume.resume.checkpoint_reads.pending_reads import (
+    Load,
+    PendingReads,
+    Region,
+    metadata_version,
+    save_id_of,
+    storage_id,
+)
 from lmres.system.thread_frames import current_frames
 
 if TYPE_CHECKING:

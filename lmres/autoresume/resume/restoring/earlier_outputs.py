@@ -5,9 +5,9 @@
 
 from lmres.adapters.snapshots.outputs import OutputKeeper
 from lmres.autoresume.program.outputs import places, repeated_file_ops, reused_names
-from lmres.autoresume.resume import stateful_files
 from lmres.autoresume.resume.attempt import ResumeAttempt, VariableWriter
-from lmres.autoresume.resume.setup_changes import SetupChanges
+from lmres.autoresume.resume.comparing.setup_changes import SetupChanges
+from lmres.autoresume.resume.side_effects import stateful_files
 
 
 def protect_from_setup(attempt: ResumeAttempt, outputs: OutputKeeper) -> None:

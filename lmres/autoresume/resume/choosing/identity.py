@@ -35,7 +35,7 @@ from lmres.autoresume.program import hyperparameters
 from lmres.autoresume.program.inputs import ARGUMENT_PREFIX, hash_files
 from lmres.autoresume.program.outputs import places
 from lmres.autoresume.resume.attempt import ResumeAttempt, VariableWriter
-from lmres.autoresume.resume.setup_changes import SetupChanges
+from lmres.autoresume.resume.comparing.setup_changes import SetupChanges
 from lmres.autoresume.snapshots.identity import describe_setup
 from lmres.errors import StateMismatch
 from lmres.link.code import CONFIG_SUFFIXES

@@ -27,10 +27,10 @@ from lmres.autoresume.interpose.tracing import TraceFunction, TraceHandler, Trac
 from lmres.autoresume.program import loop_end
 from lmres.autoresume.program.call_path import calling_statements
 from lmres.autoresume.program.source import SourceLoop, Statement, function_for_frame
-from lmres.autoresume.resume.deferred_reads import DeferredReads
-from lmres.autoresume.resume.placeholders import skip_instruction
-from lmres.autoresume.resume.sandbox import Sandbox
-from lmres.autoresume.resume.untraced_setup import IMPORT_FUNCTION, UntracedSetup
+from lmres.autoresume.resume.checkpoint_reads.deferred_reads import DeferredReads
+from lmres.autoresume.resume.seeking.untraced_setup import IMPORT_FUNCTION, UntracedSetup
+from lmres.autoresume.resume.side_effects.placeholders import skip_instruction
+from lmres.autoresume.resume.side_effects.sandbox import Sandbox
 
 MAX_GUARDED_EVENTS = 5000
 """Maximum number of trace events for the sandbox in a function off the call path. Its callers stay guarded."""

@@ -17,7 +17,7 @@ from typing import IO, Any
 
 from lmres.adapters.variables.views import archive_members
 from lmres.autoresume.program.outputs import places
-from lmres.autoresume.resume import stateful_files
+from lmres.autoresume.resume.side_effects import stateful_files
 from lmres.system.log_output import write_log_line
 
 _ZIP_HEADER = struct.Struct("<4s5H3L2H")

@@ -50,12 +50,12 @@ from lmres.autoresume.program.engine import ProgramEngine
 from lmres.autoresume.program.source import SourceLoop, function_for_frame
 from lmres.autoresume.program.structure import WarmupRange
 from lmres.autoresume.resume.attempt import ResumeAttempt
-from lmres.autoresume.resume.initial_weights import has_initial_weights
-from lmres.autoresume.resume.new_variables import NewVariables
-from lmres.autoresume.resume.placeholders import PLACEHOLDER, placeholder_for
-from lmres.autoresume.resume.program_writer import ProgramWriter
-from lmres.autoresume.resume.sandbox import wrap_call
-from lmres.autoresume.resume.seeker import Seeker, matches_loop
+from lmres.autoresume.resume.restoring.program_writer import ProgramWriter
+from lmres.autoresume.resume.seeking.seeker import Seeker, matches_loop
+from lmres.autoresume.resume.side_effects.placeholders import PLACEHOLDER, placeholder_for
+from lmres.autoresume.resume.side_effects.sandbox import wrap_call
+from lmres.autoresume.resume.warming.initial_weights import has_initial_weights
+from lmres.autoresume.resume.warming.new_variables import NewVariables
 from lmres.autoresume.snapshots.captured import SnapshotReader
 from lmres.errors import ResumeError
 from lmres.system.warning_filters import ignore_warnings

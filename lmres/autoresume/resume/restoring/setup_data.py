@@ -17,8 +17,8 @@ from lmres.adapters.variables.walk import WalkResult
 from lmres.adapters.verification import data_files
 from lmres.adapters.verification.host_data import DataReport
 from lmres.autoresume.resume.attempt import ResumeAttempt
-from lmres.autoresume.resume.relocation import Relocation
-from lmres.autoresume.resume.setup_changes import SetupChanges
+from lmres.autoresume.resume.comparing.setup_changes import SetupChanges
+from lmres.autoresume.resume.restoring.relocation import Relocation
 from lmres.autoresume.snapshots.captured import SnapshotReader
 
 _SEQUENCES = ("list", "tuple")

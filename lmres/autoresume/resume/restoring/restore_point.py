@@ -25,10 +25,11 @@ from lmres.adapters.verification.verifier import join_findings
 from lmres.autoresume.program import hyperparameters
 from lmres.autoresume.program.call_path import leaves_position_in_frame
 from lmres.autoresume.program.structure import WarmupRange
-from lmres.autoresume.resume import loop_position, resizing, restore
 from lmres.autoresume.resume.attempt import VARIABLES_LABEL, ResumeAttempt, VariableWriter
-from lmres.autoresume.resume.setup_changes import SetupChanges
-from lmres.autoresume.resume.update import ProgramUpdate
+from lmres.autoresume.resume.comparing.setup_changes import SetupChanges
+from lmres.autoresume.resume.other_ranks import resizing
+from lmres.autoresume.resume.restoring import loop_position, restore
+from lmres.autoresume.resume.updating.update import ProgramUpdate
 from lmres.autoresume.snapshots import stop_cause
 from lmres.autoresume.snapshots.contents import ENDED_LOOPS_ROOT
 from lmres.errors import ReshardRefused, ResumeError

@@ -14,9 +14,9 @@ from lmres.adapters.snapshots.own_checkpoints import WorkerCheckpoints
 from lmres.adapters.variables.walk import WalkResult
 from lmres.adapters.verification import ranks
 from lmres.autoresume.resume.attempt import ResumeAttempt, VariableWriter
-from lmres.autoresume.resume.loaded_step import infer_loaded_step
-from lmres.autoresume.resume.program_writer import ProgramWriter
-from lmres.autoresume.resume.setup_changes import SetupChanges
+from lmres.autoresume.resume.choosing.loaded_step import infer_loaded_step
+from lmres.autoresume.resume.comparing.setup_changes import SetupChanges
+from lmres.autoresume.resume.restoring.program_writer import ProgramWriter
 from lmres.autoresume.snapshots.stop_cause import needs_user_checkpoint
 from lmres.errors import ResumeError
 from lmres.system.log_output import write_log_line

@@ -56,15 +56,16 @@ from lmres.autoresume.program.outputs import bars, places
 from lmres.autoresume.program.producers import detach_producer_state
 from lmres.autoresume.program.source import RANGE_ITERATOR, SourceLoop, assigned_names, function_for_frame
 from lmres.autoresume.program.sources import are_threads_idle
-from lmres.autoresume.resume import archives, loop_position, restore, setup_data
 from lmres.autoresume.resume.attempt import MAX_ITEMS_PER_STEP, ResumeAttempt, VariableWriter
-from lmres.autoresume.resume.cross_rank import CrossRankRules
-from lmres.autoresume.resume.placeholders import PLACEHOLDER
-from lmres.autoresume.resume.progress import CapturedLoop
-from lmres.autoresume.resume.resizing import ResizeRules
-from lmres.autoresume.resume.seeker import Seeker
-from lmres.autoresume.resume.setup_changes import MAX_VARYING, SetupChanges, is_data
-from lmres.autoresume.resume.warmup_objects import WarmupObjects
+from lmres.autoresume.resume.comparing.setup_changes import MAX_VARYING, SetupChanges, is_data
+from lmres.autoresume.resume.other_ranks.cross_rank import CrossRankRules
+from lmres.autoresume.resume.other_ranks.progress import CapturedLoop
+from lmres.autoresume.resume.other_ranks.resizing import ResizeRules
+from lmres.autoresume.resume.restoring import loop_position, restore, setup_data
+from lmres.autoresume.resume.restoring.warmup_objects import WarmupObjects
+from lmres.autoresume.resume.seeking.seeker import Seeker
+from lmres.autoresume.resume.side_effects import archives
+from lmres.autoresume.resume.side_effects.placeholders import PLACEHOLDER
 from lmres.autoresume.snapshots import handovers
 from lmres.autoresume.snapshots.captured import SnapshotReader
 from lmres.autoresume.snapshots.contents import (

@@ -38,7 +38,7 @@ from lmres.adapters.variables.withheld import is_withheld
 from lmres.autoresume.program import process
 from lmres.autoresume.program.clock_analysis import ClockAnalyzer
 from lmres.autoresume.program.program_text import ProgramText
-from lmres.autoresume.resume.edit import Edit, setting_name
+from lmres.autoresume.resume.comparing.edit import Edit, setting_name
 from lmres.system.file_clock import times_of
 
 ChangeCategory = Literal["process", "name", "loaded", "setting"]

@@ -2,7 +2,7 @@
 
 from lmres.adapters.schema.metadata import GRAPH
 from lmres.autoresume.resume.attempt import VariableWriter
-from lmres.autoresume.resume.program_writer import ProgramWriter
+from lmres.autoresume.resume.restoring.program_writer import ProgramWriter
 from lmres.autoresume.snapshots.captured import SnapshotReader
 
 

@@ -41,9 +41,9 @@ from lmres.adapters.variables import frames
 from lmres.adapters.variables.names import is_walked
 from lmres.autoresume.interpose import profile_hook
 from lmres.autoresume.program.outputs import path_calls, places
-from lmres.autoresume.resume import silence, stateful_files
-from lmres.autoresume.resume.placeholders import has_placeholder, placeholder_for, skip_instruction
-from lmres.autoresume.resume.scratch import ScratchFiles
+from lmres.autoresume.resume.side_effects import silence, stateful_files
+from lmres.autoresume.resume.side_effects.placeholders import has_placeholder, placeholder_for, skip_instruction
+from lmres.autoresume.resume.side_effects.scratch import ScratchFiles
 from lmres.link.code import CODE_DIR
 from lmres.system.file_clock import times_of
 from lmres.system.linux import mtime_barrier

@@ -1,0 +1,1 @@
+"""Decide whether the snapshot, the program's own checkpoint, or neither continues the training."""

@@ -1,0 +1,1 @@
+"""Find and explain the differences between this setup and the captured one."""

@@ -1,0 +1,1 @@
+"""Continue from the snapshot of another rank, or of another world size."""

@@ -1,0 +1,1 @@
+"""Write the snapshot into the program, and check the result."""

@@ -1,0 +1,1 @@
+"""Steer the restarted program to the captured place in its loops."""

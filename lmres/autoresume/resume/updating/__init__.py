@@ -1,0 +1,1 @@
+"""Apply the new settings of ``lmres update`` after the restore."""

@@ -1,0 +1,1 @@
+"""Run the warm-up iterations, which repeat the program's lazy initialization."""
