@@ -5,6 +5,7 @@
 
 import atexit
 import contextlib
+import functools
 import logging
 import os
 from dataclasses import replace
@@ -20,7 +21,9 @@ from lmres.policy.schema import Policy
 from lmres.rendezvous.agent.access import AccessMonitor
 from lmres.rendezvous.agent.connect import StoreConnection, connect, new_incarnation
 from lmres.rendezvous.agent.context import Extensions, HistorySink, MetricsSink
-from lmres.rendezvous.agent.control_loop import AT_EXIT, ControlLoop, run_cleanup_steps
+from lmres.rendezvous.agent.control.closing import AT_EXIT, run_cleanup_steps
+from lmres.rendezvous.agent.control.components import Components
+from lmres.rendezvous.agent.control.loop import ControlLoop
 from lmres.rendezvous.agent.event_log import EventLog
 from lmres.rendezvous.agent.launch_check import LaunchCheck, UnequalHostsCheck
 from lmres.rendezvous.agent.launch_description import describe_launch, write_launch_record
@@ -189,7 +192,8 @@ class AgentNode:
         if self._chooses_gloo_interface:
             worker_spec = _set_gloo_interface(worker_spec, connection.address)
 
-        self._loop = ControlLoop(
+        build = functools.partial(
+            Components,
             options,
             self._user_policy,
             self._lifecycle,
@@ -200,6 +204,7 @@ class AgentNode:
             worker_spec=worker_spec,
             launch=self._extensions.launch,
         )
+        self._loop = ControlLoop(build)
         atexit.register(self.close, AT_EXIT)
         self._loop.start(self._on_cycle)
 
@@ -295,7 +300,10 @@ class AgentNode:
                 self._compare_launches()
                 match self._loop.outcome:
                     case CycleOutcome(plan=Plan() as plan, formed=Formed() as formed, slot=int(slot)):
-                        if plan.generation == formed.generation > self.generation and self._loop.has_code_for(plan):
+                        if (
+                            plan.generation == formed.generation > self.generation
+                            and self._loop.generations.has_code_for(plan)
+                        ):
                             return self._join_group(plan, formed, slot)
                 wait(1.0)
 
@@ -420,7 +428,7 @@ class AgentNode:
             env |= self._role_env(plan)
             if self.options.master_port is not None:
                 env[COMMAND_PORT_VARIABLE] = str(self.options.master_port)
-        self._loop.begin_generation(plan, slot, env)
+        self._loop.generations.begin(plan, slot, env)
 
         node_rank = context.first_rank(plan) // context.local_world_size + slot
         num_nodes = context.world_nodes(plan)

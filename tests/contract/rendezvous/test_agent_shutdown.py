@@ -2,6 +2,7 @@
 
 import threading
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from unittest.mock import Mock
 
@@ -9,7 +10,8 @@ import pytest
 
 from lmres.policy.schema import Policy
 from lmres.rendezvous.agent.connect import StoreConnection
-from lmres.rendezvous.agent.control_loop import ControlLoop
+from lmres.rendezvous.agent.control.components import Components
+from lmres.rendezvous.agent.control.loop import ControlLoop
 from lmres.rendezvous.agent.driver import StoreWatch
 from lmres.rendezvous.agent.lifecycle import Lifecycle
 from lmres.rendezvous.agent.site.check import SiteCheck
@@ -42,7 +44,7 @@ def test_workers_keep_a_grace_period_that_is_longer_than_the_lease(
     torchs = WorkerSpec(local_world_size=1, role="default", event_handler="null", launch=None)
     site = SiteCheck(options, connection, node_id="n", state_dir=tmp_path, directory=None, wake=lambda: None)
     more = {"site": site, "state_dir": tmp_path, "events": Mock(), "worker_spec": torchs, "launch": Mock()}
-    loop = ControlLoop(options, None, Lifecycle(30.0), connection, **more)
+    loop = ControlLoop(partial(Components, options, None, Lifecycle(30.0), connection, **more))
     loop.start(lambda *_: None)
     try:
         loop.workers.begin_generation(1, 1, {})
