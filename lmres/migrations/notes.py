@@ -1,10 +1,15 @@
-"""Convert the notes of formats up to 15, a dict named ``learned`` with phrases as keys, to ``schema.notes.Notes``.
+"""Convert the notes of older formats to ``schema.notes.Notes``.
 
 This module imports no torch, because the command line reads the notes too. It checks no values: the reader does.
 """
 
+import json
 from typing import Any
 
+import msgspec
+
+from lmres.adapters.schema.packed import Packed
+from lmres.adapters.schema.variable_history import VariableHistory
 from lmres.migrations.findings import upgrade_actions, upgrade_finding
 
 _FIELDS = {
@@ -68,10 +73,43 @@ _KEPT_LEGACY_PREFIXES = (
 """The prefixes of the keys that are read from formats 1 to 4. Their other notes, some of them pickled, are dropped."""
 
 
+_SPIKE_DETECTOR = {
+    "calm": [],
+    "episode": [],
+    "is_wild": False,
+    "level": 0.0,
+    "far": 0.0,
+    "rate": 0.0,
+    "top_level": 0.0,
+    "top_update": 0.0,
+    "top_rate": 0.0,
+    "quiet": 0,
+    "told": [0, 0.0],
+}
+"""The attributes that formats up to 17 stored by name, with their defaults, in the order of ``LossHistory``."""
+
+
 def upgrade_notes(metadata: dict[str, Any], stored_format: int) -> None:
-    """Convert the notes and the findings in a snapshot's metadata in place, if its format is older than 16."""
-    if stored_format >= 16 or "learned" not in metadata:
-        return
+    """Convert the notes and the findings in a snapshot's metadata in place."""
+    if stored_format < 16 and "learned" in metadata:
+        _from_learned(metadata, stored_format)
+    if stored_format < 18 and "notes" in metadata:
+        _from_strings(metadata["notes"])
+
+
+def _from_strings(notes: dict[str, Any]) -> None:
+    """Formats up to 17 have records as strings, each in an encoding of its own."""
+    for name in ("warmup_ranges", "transactions"):
+        notes[name] = {"text": notes[name]} if notes.get(name) else None
+    history = msgspec.json.decode(notes.get("variable_history", "{}"), type=VariableHistory)
+    notes["variable_history"] = {"text": Packed.of(history).text}
+    notes["output_sizes"] = json.loads(notes.get("output_sizes") or "null")
+    if detector := notes.pop("spike_detector", None):
+        notes["loss_history"] = [detector.get(name, default) for name, default in _SPIKE_DETECTOR.items()]
+
+
+def _from_learned(metadata: dict[str, Any], stored_format: int) -> None:
+    """Formats up to 15 have a dict named ``learned``, with phrases as keys."""
     learned = metadata.pop("learned")
     if stored_format < 5:
         learned = {key: value for key, value in learned.items() if key.startswith(_KEPT_LEGACY_PREFIXES)}

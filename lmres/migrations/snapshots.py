@@ -114,14 +114,14 @@ def _from_format_14(snapshot: _Snapshot) -> None:
         set_blob(meta, tensors, "orders of the lists of the setup", msgspec.msgpack.encode(None))
 
 
-def _from_format_15(snapshot: _Snapshot) -> None:
-    """The notes were an untyped dict, and findings were sentences."""
-    upgrade_notes(snapshot.metadata, snapshot.meta["format"])
-
-
 def _from_format_16(snapshot: _Snapshot) -> None:
     """The digests of a declared setup's data were computed in another way."""
     snapshot.metadata.pop("data", None)
+
+
+def _from_format_17(snapshot: _Snapshot) -> None:
+    """The notes had another form. This step converts those of all earlier formats."""
+    upgrade_notes(snapshot.metadata, snapshot.meta["format"])
 
 
 _STEPS: dict[int, Callable[[_Snapshot], None]] = {
@@ -131,10 +131,10 @@ _STEPS: dict[int, Callable[[_Snapshot], None]] = {
     12: _from_format_12,
     13: _from_format_13,
     14: _from_format_14,
-    15: _from_format_15,
     16: _from_format_16,
+    17: _from_format_17,
 }
-"""The steps in their order, by the format that they read. ``notes`` has the step from format 15."""
+"""The steps in their order, by the format that they read."""
 
 
 def _add_missing(record: dict[str, Any], **values: object) -> None:

@@ -6,6 +6,7 @@ A log that nothing reads keeps the lines of lost steps. Their ranges are remembe
 from __future__ import annotations
 
 import contextlib
+import copy
 import json
 import os
 from collections.abc import Callable
@@ -16,6 +17,7 @@ from typing import NamedTuple
 from lmres.outputs.cuts import Cuts
 from lmres.outputs.events import WriteMode
 from lmres.outputs.journal import is_within
+from lmres.outputs.sizes import OutputSizes
 from lmres.system.atomic_files import write_atomically
 
 MAX_FILES = 64
@@ -83,11 +85,11 @@ class Appends:
         """The files whose last lost range is from the steps after the restored snapshot, until the next one."""
         self._cuts = Cuts(note and note.with_name(f"{note.name}-cuts"))
 
-    def restore(self, text: str, *, is_same_job: bool) -> None:
-        """Continue from the result of ``encode`` in the restored snapshot."""
-        if text:
-            self.snapshots, held, files = json.loads(text)
-            self._files = {path: _File(*fields) for path, fields in files.items()}
+    def restore(self, sizes: OutputSizes | None, *, is_same_job: bool) -> None:
+        """Continue from the result of ``measure_for_snapshot`` in the restored snapshot."""
+        if sizes is not None:
+            self.snapshots, held, files = sizes
+            self._files = {path: _File(*copy.deepcopy(fields)) for path, fields in files.items()}
             self._unsettled = set(held) if is_same_job else set()
         self._cuts.restore(self.snapshots)
         if self._note is None or not self._note.exists():  # the lost steps ran on another host
@@ -168,7 +170,7 @@ class Appends:
             with contextlib.suppress(OSError):  # the state directory is full or gone, and nothing will be cut
                 write_atomically(self._note, json.dumps([self._first_appends, self._cut_after]).encode())
 
-    def encode(self, is_open: Callable[[str], bool]) -> str:
+    def measure_for_snapshot(self, is_open: Callable[[str], bool]) -> OutputSizes:
         """Measure the files for a snapshot, and return what it must store."""
         written = (self._written | self._held) & self._files.keys()
         self._held = {path for path in written if self._files[path].is_appended and is_open(path)}
@@ -178,7 +180,7 @@ class Appends:
         self._just_lost = set()
         self.snapshots += 1
         files = {path: astuple(file) for path, file in self._files.items()}
-        return json.dumps([self.snapshots, sorted(self._held), files])
+        return OutputSizes(self.snapshots, sorted(self._held), files)
 
     def _measure(self, path: str) -> None:
         file = self._files[path]

@@ -67,163 +67,164 @@ class LossAnomaly(NamedTuple):
 class SpikeDetector:
     """An online detector of loss spikes and shifts. Call ``add`` after each step.
 
-    All fields are plain data, so that the detector can be stored in a snapshot.
-
     Attributes:
-        calm: The recent losses from which the level and the noise are estimated.
-        episode: The losses of the current episode, or empty if there is none.
-        is_wild: Whether the current episode contains an outlier update.
+        baseline_losses: The recent losses outside of episodes, from which the level and the noise are estimated.
+        episode_losses: The losses of the current episode, or empty if there is none.
+        has_outlier_update: Whether an update of the current episode was far larger than ``largest_update``.
         level: The typical loss.
-        far: The deviation from ``level`` that starts an episode, or 0 while it is unknown.
-        rate: The learning rate of the previous step.
-        top_level: The highest level so far.
-        top_update: The largest update outside of episodes.
-        top_rate: The highest learning rate outside of episodes.
-        quiet: A stability score: the steps since the loss last rose for more than a few batches, minus twice the length
-            of such episodes.
-        told: The step and loss of the last reported anomaly.
+        outlier_distance: How far above ``level`` a loss starts an episode, or 0 while that is unknown.
+        learning_rate: That of the previous step.
+        highest_level: The highest level so far.
+        largest_update: The largest update outside of episodes.
+        highest_learning_rate: The highest learning rate outside of episodes.
+        stable_steps: The steps since the loss last rose for more than a few batches, minus twice the length of such
+            rises. After a rise of 20 steps and 50 calm ones, it is 10.
+        last_reported: The step and loss of the last reported anomaly.
     """
 
-    calm: list[float] = field(default_factory=list)
-    episode: list[float] = field(default_factory=list)
-    is_wild: bool = False
+    baseline_losses: list[float] = field(default_factory=list)
+    episode_losses: list[float] = field(default_factory=list)
+    has_outlier_update: bool = False
     level: float = 0.0
-    far: float = 0.0
-    rate: float = 0.0
-    top_level: float = 0.0
-    top_update: float = 0.0
-    top_rate: float = 0.0
-    quiet: int = 0
-    told: tuple[int, float] = (0, 0.0)
+    outlier_distance: float = 0.0
+    learning_rate: float = 0.0
+    highest_level: float = 0.0
+    largest_update: float = 0.0
+    highest_learning_rate: float = 0.0
+    stable_steps: int = 0
+    last_reported: tuple[int, float] = (0, 0.0)
 
-    def add(self, step: int, loss: float, update: float, rate: float) -> LossAnomaly | None:
+    def add(self, step: int, loss: float, update: float, learning_rate: float) -> LossAnomaly | None:
         """Record one training step, and return the loss anomaly that it confirms, if any.
 
         Args:
             step: The step number.
             loss: The step's loss, which must be finite.
             update: The magnitude of the step's parameter update.
-            rate: The step's learning rate.
+            learning_rate: The step's learning rate.
         """
-        if self.rate < min(rate, self.top_rate) and rate < OUTLIER_FACTOR * self.top_rate:
+        is_rising_again = self.learning_rate < min(learning_rate, self.highest_learning_rate)
+        if is_rising_again and learning_rate < OUTLIER_FACTOR * self.highest_learning_rate:
             self.reset_level()
-        self.rate = rate
+        self.learning_rate = learning_rate
 
-        is_outlier_update = self.top_update > 0 and update > OUTLIER_FACTOR * self.top_update
-        if not self.episode:
-            starts_episode = self.far != 0 and (is_outlier_update or self._is_outlier(loss))
+        is_outlier_update = self.largest_update > 0 and update > OUTLIER_FACTOR * self.largest_update
+        if not self.episode_losses:
+            starts_episode = self.outlier_distance != 0 and (is_outlier_update or self._is_outlier(loss))
             if not starts_episode:
-                self.quiet += 1
+                self.stable_steps += 1
                 self._update_baseline(step, [loss], update)
                 return None
             self._start_episode()
 
-        self.episode.append(loss)
-        self.is_wild |= is_outlier_update
+        self.episode_losses.append(loss)
+        self.has_outlier_update |= is_outlier_update
         if self._has_recovered():
             self._end_episode(update, has_recovered=True)
             return None
 
         anomaly = self._classify_episode(step)
         is_spike = anomaly is not None and anomaly.kind == "spike"
-        if is_spike or len(self.episode) >= MAX_EPISODE_STEPS:
+        if is_spike or len(self.episode_losses) >= MAX_EPISODE_STEPS:
             self._end_episode(update, has_recovered=False)
         return anomaly
 
     def reset_level(self) -> None:
         """Estimate the level anew, because a known cause has changed it."""
-        self.calm = []
-        self.episode = []
-        self.far = 0.0
+        self.baseline_losses = []
+        self.episode_losses = []
+        self.outlier_distance = 0.0
 
     def spike_before_nan(self, step: int) -> LossAnomaly | None:
         """Return the ongoing loss spike that led up to a NaN at ``step``, or None if the loss was not elevated."""
-        losses = self.episode
-        if len(losses) < 2 or losses[-1] <= self.level + self.far:
+        losses = self.episode_losses
+        if len(losses) < 2 or losses[-1] <= self.level + self.outlier_distance:
             return None
         return LossAnomaly("spike", step - len(losses), step, self.level, losses[-1])
 
     def should_report(self, anomaly: LossAnomaly) -> bool:
         """Rate-limit reports: return False if a similar loss was reported recently, else record this report."""
         steps, factor = REPORT_THRESHOLDS[anomaly.kind]
-        reported_step, reported_loss = self.told
+        reported_step, reported_loss = self.last_reported
         if anomaly.step < reported_step + steps and anomaly.loss < factor * reported_loss:
             return False
-        self.told = (anomaly.step, anomaly.loss)
+        self.last_reported = (anomaly.step, anomaly.loss)
         return True
 
     def _start_episode(self) -> None:
         """Start an episode, and backdate it by up to ``LEAD_STEPS`` losses that were already elevated."""
-        self.is_wild = False
-        while len(self.episode) < LEAD_STEPS and self.calm[-1] > self.level + self.far / 2:
-            self.episode.insert(0, self.calm.pop())
+        self.has_outlier_update = False
+        while (
+            len(self.episode_losses) < LEAD_STEPS and self.baseline_losses[-1] > self.level + self.outlier_distance / 2
+        ):
+            self.episode_losses.insert(0, self.baseline_losses.pop())
 
     def _end_episode(self, update: float, *, has_recovered: bool) -> None:
         """End the episode and add its second half to the history, which is cleared first unless the loss recovered."""
-        num_outliers = sum(1 for loss in self.episode if self._is_outlier(loss))
+        num_outliers = sum(1 for loss in self.episode_losses if self._is_outlier(loss))
         if num_outliers >= LEAD_STEPS // 2:
-            self.quiet = max(-2 * MAX_EPISODE_STEPS, min(0, self.quiet) - 2 * len(self.episode))
+            self.stable_steps = max(-2 * MAX_EPISODE_STEPS, min(0, self.stable_steps) - 2 * len(self.episode_losses))
 
-        second_half = self.episode[len(self.episode) // 2 :]
-        self.episode = []
+        second_half = self.episode_losses[len(self.episode_losses) // 2 :]
+        self.episode_losses = []
         if not has_recovered:
-            self.calm = []
+            self.baseline_losses = []
         self._update_baseline(0, second_half[-HISTORY_STEPS:], update)
 
     def _update_baseline(self, step: int, losses: list[float], update: float) -> None:
         """Add losses to the history, and periodically re-estimate the level and the outlier threshold."""
-        history = (self.calm + losses)[-HISTORY_STEPS:]
-        self.calm = history
-        self.top_update = max(self.top_update, update)
-        self.top_rate = max(self.top_rate, self.rate)
+        history = (self.baseline_losses + losses)[-HISTORY_STEPS:]
+        self.baseline_losses = history
+        self.largest_update = max(self.largest_update, update)
+        self.highest_learning_rate = max(self.highest_learning_rate, self.learning_rate)
         if len(history) < RECENT_STEPS:
-            self.far = 0.0
-        elif step % LEAD_STEPS == 0 or not self.far:
+            self.outlier_distance = 0.0
+        elif step % LEAD_STEPS == 0 or not self.outlier_distance:
             self.level = min(median(history), median(history[-RECENT_STEPS:]))
-            self.top_level = max(self.top_level, self.level)
+            self.highest_level = max(self.highest_level, self.level)
             noise = _estimate_noise(history)
             recent_jump = median(history[-LEAD_STEPS:]) - median(history[-2 * LEAD_STEPS : -LEAD_STEPS])
             if recent_jump > max(2.5 * noise, self.level / 10):
-                self.quiet = min(0, self.quiet)
+                self.stable_steps = min(0, self.stable_steps)
             # A non-positive loss provides no scale, so detection is disabled. A loss near zero keeps the scale of its
             # highest earlier level.
             if self.level > 0:
-                self.far = max(6 * noise, self.level / 5, self.top_level / 50)
+                self.outlier_distance = max(6 * noise, self.level / 5, self.highest_level / 50)
             else:
-                self.far = 0.0
+                self.outlier_distance = 0.0
 
     def _is_outlier(self, loss: float) -> bool:
-        return not min(self.level / 2, self.level - self.far) <= loss <= self.level + self.far
+        return not min(self.level / 2, self.level - self.outlier_distance) <= loss <= self.level + self.outlier_distance
 
     def _has_recovered(self) -> bool:
-        window = min(CONFIRM_STEPS, max(3, len(self.episode) // 2))
-        recent = self.episode[-window:]
-        is_near = self.level / 2 <= median(recent) <= self.level + self.far * RECOVERY_FRACTION
-        return len(self.episode) > len(recent) and is_near and not any(map(self._is_outlier, recent[-3:]))
+        window = min(CONFIRM_STEPS, max(3, len(self.episode_losses) // 2))
+        recent = self.episode_losses[-window:]
+        is_near = self.level / 2 <= median(recent) <= self.level + self.outlier_distance * RECOVERY_FRACTION
+        return len(self.episode_losses) > len(recent) and is_near and not any(map(self._is_outlier, recent[-3:]))
 
     def _classify_episode(self, step: int) -> LossAnomaly | None:
         """Classify the current episode as a spike or a shift, or return None if it is undecided or recovering."""
-        losses = self.episode
+        losses = self.episode_losses
         if len(losses) < CONFIRM_STEPS or len(losses) % LEAD_STEPS:
             return None
 
         earlier_excess = median(losses[-CONFIRM_STEPS:-RECENT_STEPS]) - self.level
         excess = median(losses[-RECENT_STEPS:]) - self.level
-        if excess <= max(self.far * RECOVERY_FRACTION, 0.6 * earlier_excess):  # the loss is recovering
+        if excess <= max(self.outlier_distance * RECOVERY_FRACTION, 0.6 * earlier_excess):  # the loss is recovering
             return None
 
-        last_turn, num_rises = _find_turning_points(losses, self.far / 2)
+        last_turn, num_rises = _find_turning_points(losses, self.outlier_distance / 2)
         first_step = step - len(losses) + 1
         ratios = [abs(loss - self.level) / self.level + 1 for loss in losses]
         is_high = max(median(ratios[i : i + 5]) for i in range(len(ratios) - 4)) > HIGH_LOSS_RATIO
-        is_rare = num_rises <= 1 and self.quiet > 1.25 * max(CONFIRM_STEPS, last_turn)
+        is_rare = num_rises <= 1 and self.stable_steps > 1.25 * max(CONFIRM_STEPS, last_turn)
         has_spike_shape = last_turn > 0 and ((is_high and is_rare) or max(ratios) > HUGE_LOSS_RATIO)
 
-        if self.is_wild or has_spike_shape:
+        if self.has_outlier_update or has_spike_shape:
             if len(losses) < min(last_turn + CONFIRM_STEPS, MAX_EPISODE_STEPS):
                 return None
             return LossAnomaly("spike", first_step, first_step + last_turn, self.level, self.level + excess)
-        if len(losses) >= 2 * CONFIRM_STEPS and excess > self.far / 2:
+        if len(losses) >= 2 * CONFIRM_STEPS and excess > self.outlier_distance / 2:
             return LossAnomaly("shift", first_step, first_step, self.level, self.level + excess)
         return None
 

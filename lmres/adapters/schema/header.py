@@ -5,7 +5,7 @@ from typing import Any, TypeAlias, TypedDict
 
 import msgspec
 
-FORMAT = 17
+FORMAT = 18
 """The format version of snapshots and their notes. Any format change needs a new version and a migration."""
 Json: TypeAlias = "bool | int | float | str | Sequence[Json] | Mapping[str, Json] | None"
 RootMeta = TypedDict("RootMeta", {"class": str, "parameters": list[list[str]], "buffers": list[list[str]]})

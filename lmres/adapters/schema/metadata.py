@@ -16,6 +16,7 @@ import msgspec
 from lmres.adapters.schema.findings import Finding
 from lmres.adapters.schema.notes import Notes
 from lmres.adapters.schema.position import CallPath
+from lmres.adapters.schema.structure import StructureChange
 
 INITIAL_RNG = "generators at the first start"
 HEAD_RNG = "generators at the head of the loop"
@@ -125,27 +126,6 @@ class DeclaredMetadata(StateMetadata):
     """Digests of the setup's data (``declared.setup_data``)."""
     stored_at_exit: Sequence[str] = ()
     """The registered objects that the program may have changed between ``end_step`` and the snapshot."""
-
-
-class StructureChange(NamedTuple):
-    """The initial and current structure of a module or an optimizer.
-
-    Messages quote the three strings, but they are identifiers: a resume compares them with those of its own process.
-
-    Attributes:
-        name: The component, such as "the model".
-        first: Its signature when it was first seen, or an empty string if the training loop added it.
-        now: Its current signature.
-    """
-
-    name: str
-    first: str
-    now: str
-
-    @property
-    def result(self) -> tuple[str, str]:
-        """The component's name and current signature, regardless of its initial structure."""
-        return self.name, self.now
 
 
 class SourceCount(NamedTuple):

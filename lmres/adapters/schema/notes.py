@@ -8,10 +8,14 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Literal, NamedTuple
 
+from lmres.adapters.schema.databases import ConnectionState
 from lmres.adapters.schema.findings import Finding, ResumeAction
+from lmres.adapters.schema.packed import Packed
 from lmres.adapters.schema.position import StatementId
+from lmres.adapters.schema.structure import WarmupRange
+from lmres.adapters.schema.variable_history import VariableHistory
 from lmres.link.version_history import VersionSpan
-from lmres.scout.spikes import SpikeDetector
+from lmres.outputs.sizes import OutputSizes
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -120,6 +124,22 @@ class LoweredCounter(NamedTuple):
     highest: int
 
 
+class LossHistory(NamedTuple):
+    """What ``scout.spikes.SpikeDetector`` continues from, and explains. It is stored by position."""
+
+    baseline_losses: list[float]
+    episode_losses: list[float]
+    has_outlier_update: bool
+    level: float
+    outlier_distance: float
+    learning_rate: float
+    highest_level: float
+    largest_update: float
+    highest_learning_rate: float
+    stable_steps: int
+    last_reported: tuple[int, float]
+
+
 class LoggedStep(NamedTuple):
     """The highest step in a TensorBoard directory, and its events in hexadecimal. None if they are too large."""
 
@@ -140,8 +160,8 @@ class Notes:
     code_versions: list[VersionSpan] = field(default_factory=list)
     """Which code version made which steps."""
     first_batch_hash: int = 0
-    spike_detector: SpikeDetector | None = None
-    """The live detector, on the rank that runs it."""
+    loss_history: LossHistory | None = None
+    """Only on the rank that looks for spikes."""
 
     # -- the loop ------------------------------------------------------------------------------------------------------
 
@@ -153,8 +173,8 @@ class Notes:
     """The step count at the start of the outermost loop's current iteration."""
     setup_depth: int | None = None
     """The number of outer frames that run only setup loops."""
-    warmup_ranges: str = ""
-    """The iterations that have changed the structure of the model, from ``program.structure.pack``."""
+    warmup_ranges: Packed[list[WarmupRange]] | None = None
+    """The iterations that have changed the structure of the model."""
     passive_rhythm: PassiveRhythm | None = None
     loop_stop: LoopStop | None = None
     """Why a training loop has last ended."""
@@ -182,11 +202,10 @@ class Notes:
     setup_intervals: list[tuple[float, float]] = field(default_factory=list)
     """When each later setup began and ended, in Unix seconds."""
     setup_record: str = ""
-    """What the first setup has found on the disk: the text of a ``SetupRecord``."""
+    """What the first setup has found on the disk: the lines of a ``SetupRecord``, as in the file on its host."""
     output_journal: str = ""
-    """Which files this rank has written: an encoded ``Journal``."""
-    output_sizes: str = ""
-    """The newest of them as they were at the snapshot, from ``Appends.encode``."""
+    """Which files this rank has written: a ``Journal``, in the text that its agent and the other ranks get too."""
+    output_sizes: OutputSizes | None = None
     environment_paths: dict[str, str] = field(default_factory=dict)
     """The environment variables that the program mentions and whose values are paths."""
     working_dirs: tuple[str, str] | None = None
@@ -198,8 +217,7 @@ class Notes:
     lowered_counter: LoweredCounter | None = None
     has_changed_hosts: bool = False
     """Whether a restore has left the files on a local disk behind."""
-    transactions: str = ""
-    """The state of the program's database connections, from ``outputs.transactions.capture``."""
+    transactions: Packed[list[ConnectionState]] | None = None
 
     # -- loggers and trackers ------------------------------------------------------------------------------------------
 
@@ -219,7 +237,9 @@ class Notes:
     timeline_id: int | None = None
     evaluation_steps: list[int] = field(default_factory=list)
     """The last step boundaries that preceded an evaluation. A healed replica takes its donor's."""
-    variable_history: str = "{}"
-    """A ``VariableHistory`` as JSON."""
+    variable_history: Packed[VariableHistory] | None = None
     donor_weights: int = 0
     """Only in a state that a donor sends: the fingerprint with which the healed replica compares its weights."""
+
+    def read_variable_history(self) -> VariableHistory:
+        return self.variable_history.unpack(VariableHistory) if self.variable_history else VariableHistory()

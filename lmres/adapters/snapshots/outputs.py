@@ -392,7 +392,7 @@ class OutputKeeper(StepListener):
         notes = self._engine.notes
         with self._events.unobserved():
             self._loop.look()
-            notes.output_sizes = self._appends.encode(_is_open_test())
+            notes.output_sizes = self._appends.measure_for_snapshot(_is_open_test())
             if self._stored_revision != self.journal.revision:
                 self._stored_revision = self.journal.revision
                 notes.output_journal = self.journal.encode(self._start_folder)

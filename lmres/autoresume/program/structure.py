@@ -8,20 +8,19 @@ so that a resume can rerun the iterations between the two. Late objects (see ``l
 So are CUDA graphs, which hold addresses of their process and must be recorded anew.
 """
 
-import base64
 import functools
 import itertools
 import weakref
-import zlib
 from collections import Counter
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from typing import NamedTuple
 
 import torch
 
 from lmres.adapters.capture.program import class_name, walk_modules
-from lmres.adapters.schema.metadata import CUDA_GRAPH, LATE_OBJECT, ROOT_MODEL, StructureChange
+from lmres.adapters.schema.metadata import CUDA_GRAPH, LATE_OBJECT, ROOT_MODEL
+from lmres.adapters.schema.packed import Packed
 from lmres.adapters.schema.position import CallPath
+from lmres.adapters.schema.structure import StructureChange, WarmupRange
 from lmres.adapters.variables import late_hooks, nodes
 from lmres.adapters.variables.names import LOGGING_PACKAGES, clear_class_cache, libraries_of
 from lmres.adapters.variables.views import NAMED
@@ -30,42 +29,6 @@ from lmres.autoresume.program.engine import ProgramEngine
 from lmres.autoresume.program.late_objects import LateObjectFinder, can_be_built
 
 MAX_WARMUP_RANGES = 8
-
-
-class WarmupRange(NamedTuple):
-    """The iterations between two snapshots during which the structure changed. A resume can rerun them.
-
-    Attributes:
-        step: The step of the earlier snapshot.
-        route: The call path of the earlier snapshot.
-        graph: The encoded object graph of the earlier snapshot.
-        first: The encoded baseline of the earlier snapshot.
-        changes: The structural changes as of the earlier snapshot.
-        end_step: The step of the later snapshot.
-        end: The call path of the later snapshot.
-    """
-
-    step: int
-    route: CallPath
-    graph: bytes
-    first: bytes
-    changes: Sequence[StructureChange]
-    end_step: int = 0
-    end: CallPath | None = None
-
-
-def pack(ranges: Sequence[WarmupRange]) -> str:
-    """Encode warm-up ranges as a compressed string, for storage in the notes."""
-    if not ranges:
-        return ""
-    return base64.b64encode(zlib.compress(nodes.encode(ranges), 1)).decode()
-
-
-def unpack(text: str) -> list[WarmupRange]:
-    """Decode a result of ``pack``."""
-    if not text:
-        return []
-    return nodes.decode(zlib.decompress(base64.b64decode(text)), list[WarmupRange])
 
 
 class StructureTracker:
@@ -164,14 +127,15 @@ class StructureTracker:
 
     def _record_range(self, new_range: WarmupRange, changes: list[StructureChange]) -> None:
         """Append a warm-up range, or drop the obsolete ranges if the structure has reverted to an earlier state."""
-        ranges = unpack(self._engine.notes.warmup_ranges)
+        packed = self._engine.notes.warmup_ranges
+        ranges = packed.unpack(list[WarmupRange]) if packed else []
         reverted = [index for index, old_range in enumerate(ranges) if list(old_range.changes) == changes]
         if reverted:
             ranges = ranges[: reverted[0]]
         else:
             ranges = _without_replaced_graphs([*ranges, new_range], changes)
             ranges = ranges[-MAX_WARMUP_RANGES - len(graph_steps_of(changes)) :]
-        self._engine.notes.warmup_ranges = pack(ranges)
+        self._engine.notes.warmup_ranges = Packed.of(ranges) if ranges else None
 
     def differences(
         self, changes: Sequence[StructureChange], walk_result: WalkResult | None, *, has_new_settings: bool

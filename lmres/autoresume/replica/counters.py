@@ -14,7 +14,7 @@ from lmres.adapters.variables import locations
 from lmres.adapters.variables.nodes import SYNTHETIC_PREFIX, Kind, PartKey, is_node
 from lmres.adapters.variables.scopes import scopes
 from lmres.autoresume.replica import wraps
-from lmres.autoresume.replica.variable_history import Position
+from lmres.autoresume.replica.variable_records import Position
 from lmres.autoresume.replica.variable_scan import CYCLE, VariableScan
 
 LOADER_LENGTHS_ID = 0

@@ -24,6 +24,7 @@ from typing import Any
 import torch
 
 from lmres.adapters.capture import rng
+from lmres.adapters.schema.variable_history import VariableHistory
 from lmres.adapters.variables import locations
 from lmres.adapters.variables.locations import Location, find_locations, keep_live_values
 from lmres.adapters.variables.nodes import Graph, Kind, is_node
@@ -31,7 +32,7 @@ from lmres.adapters.variables.walk import MAX_SHORT_LENGTH
 from lmres.autoresume.program.source import SourceLoop
 from lmres.autoresume.replica.counters import LOADER_LENGTHS_ID, Counters, encode_position, progress_id
 from lmres.autoresume.replica.current_item import take_items
-from lmres.autoresume.replica.variable_history import CounterRecord, Position, RankRecord, VariableHistory
+from lmres.autoresume.replica.variable_records import CounterRecord, Position, RankRecord
 from lmres.autoresume.replica.variable_scan import VariableScan, global_generators, is_first_item, serialize
 from lmres.autoresume.snapshots.captured import SnapshotReader
 from lmres.autoresume.snapshots.contents import ProgramContents
@@ -74,7 +75,7 @@ class OwnValues:
         self._counters = counters
         self._rank = rank
         self._local_step = 0 if local is None else local.step
-        self._local = VariableHistory() if local is None else VariableHistory.read(local.metadata.notes)
+        self._local = VariableHistory() if local is None else local.metadata.notes.read_variable_history()
         self._newest = record.history if record.history.step else self._local
         """The rank's newest history. It is written to the store before it is in a snapshot."""
         self._donor = VariableHistory()
@@ -92,7 +93,7 @@ class OwnValues:
 
     def observe(self, donor: SnapshotReader) -> None:
         """Take the history of a new donor state, and add what this rank had found."""
-        self._donor = VariableHistory.read(donor.metadata.notes)
+        self._donor = donor.metadata.notes.read_variable_history()
         self._donor_graph = donor.graph
         trained_until = min(donor.step, max(self._newest.step, self._local_step))
         self._donor.differing |= self._newest.differing | self._donor.differing_from(self._newest, trained_until)

@@ -26,18 +26,13 @@ import torch
 
 from lmres.adapters.capture import rng
 from lmres.adapters.runtime.interrupts import reraise_if_from_signal
+from lmres.adapters.schema.packed import Packed
+from lmres.adapters.schema.variable_history import Change, OuterIteration, VariableHistory
 from lmres.adapters.variables import locations
 from lmres.adapters.variables.nodes import NUMBERS
 from lmres.autoresume.attachment import ProgramAttachment
 from lmres.autoresume.replica.counters import LOADER_LENGTHS_ID, CounterReader, Counters, progress_id
-from lmres.autoresume.replica.variable_history import (
-    Change,
-    CounterRecord,
-    DigestTable,
-    OuterIteration,
-    RankRecord,
-    VariableHistory,
-)
+from lmres.autoresume.replica.variable_records import CounterRecord, DigestTable, RankRecord
 from lmres.autoresume.replica.variable_scan import VariableScan, estimate_bytes, serialize
 from lmres.autoresume.replica.variable_store import VariableStore
 from lmres.autoresume.replica.variable_watch import PlainValueWatch, SampleWatch
@@ -161,7 +156,7 @@ class RankLocalVariables:
             self._header_step = step
             self._header_s = now_s
             if self._digests:
-                self._history.write(self._engine.notes)
+                self._engine.notes.variable_history = Packed.of(self._history)
         if self._history.rank_local_samples or self._has_own_items:
             self._run(self._record_inputs, step, frame)
 
@@ -193,7 +188,7 @@ class RankLocalVariables:
             variable: Change(scan.digests.get(variable, change.digest), change.since)
             for variable, change in history.changes.items()
         }
-        history.write(self._engine.notes)
+        self._engine.notes.variable_history = Packed.of(history)
         self._scan(history.step, scan)
 
     def _run(self, work: Callable[..., object], *arguments: object) -> None:
@@ -224,7 +219,7 @@ class RankLocalVariables:
         is_first = not self._digests
         if is_first:  # a resume has restored the notes by now
             outer = self._history.outer
-            self._history = VariableHistory.read(self._engine.notes)
+            self._history = self._engine.notes.read_variable_history()
             self._history.first_step = step
             if outer.number:
                 self._history.outer = OuterIteration(self._history.outer.number + outer.number)
@@ -267,7 +262,7 @@ class RankLocalVariables:
 
         self._on_new_samples(scan, changed & history.samples)
         self._watch(scan, counters)
-        history.write(self._engine.notes)
+        self._engine.notes.variable_history = Packed.of(history)
         return counters
 
     def _find_samples(self, scan: VariableScan, changed: set[int]) -> None:

@@ -9,7 +9,7 @@ from typing import NamedTuple, Protocol, TypeVar
 
 import msgspec
 
-from lmres.autoresume.replica.variable_history import CounterRecord, DigestTable, RankRecord
+from lmres.autoresume.replica.variable_records import CounterRecord, DigestTable, RankRecord
 
 log = logging.getLogger("lmres")
 

@@ -41,9 +41,9 @@ from lmres.adapters.schema.metadata import (
     LIST_ORDERS,
     SetupMetadata,
     SnapshotMetadata,
-    StructureChange,
 )
 from lmres.adapters.schema.position import CallPath
+from lmres.adapters.schema.structure import StructureChange
 from lmres.adapters.snapshots.state import StateContents
 from lmres.adapters.spi.registry import framework_of
 from lmres.adapters.steps.listeners import CapturePoint, ForwardArguments
@@ -352,7 +352,7 @@ class ProgramContents(StateContents):
         return self.assemble(metadata, blobs, tensors=walked.tensors, device_rows=walked.parts)
 
     def _record_transactions(self, walked: WalkResult) -> None:
-        self._engine.notes.transactions = ""
+        self._engine.notes.transactions = None
         if "sqlite3" in sys.modules:
             from lmres.autoresume.program.outputs import transactions
 
@@ -360,11 +360,11 @@ class ProgramContents(StateContents):
 
     def restore_transactions(self, frame: FrameType) -> None:
         """Repeat what the program's database connections had not committed at the restored snapshot."""
-        if encoded := self._engine.notes.transactions:
+        if packed := self._engine.notes.transactions:
             from lmres.autoresume.program.outputs import transactions
 
-            self._engine.notes.transactions = ""
-            transactions.restore(encoded, self.walk(scopes(frame), []).objects)
+            self._engine.notes.transactions = None
+            transactions.restore(packed, self.walk(scopes(frame), []).objects)
 
     def name_variables(self, message: str, frame: FrameType) -> str:
         """Add the program's variable, or else the class, to each "model N" and "optimizer N" in an error message."""

@@ -9,6 +9,7 @@ import time
 from dataclasses import dataclass
 
 from lmres.adapters.runtime.reporter import Reporter
+from lmres.adapters.schema.notes import LossHistory
 from lmres.adapters.steps.engine import StepEngine
 from lmres.adapters.verification import ranks
 from lmres.link.messages import Losses, NumericalFault, NumericalFaultDetected
@@ -67,17 +68,18 @@ class LossMonitor:
     @property
     def is_loss_stable(self) -> bool:
         """Whether the loss shows no sign of a spike."""
-        return self._detector is None or not self._detector.episode
+        return self._detector is None or not self._detector.episode_losses
 
     @property
     def step_before_spike(self) -> int:
         """The newest step to which the latest advice to undo a spike refers, or 0. Later jobs inherit it."""
-        reported_step, _ = (0, 0.0) if self._detector is None else self._detector.told
+        reported_step, _ = (0, 0.0) if self._detector is None else self._detector.last_reported
         return _last_good_step(reported_step) if reported_step else 0
 
     def reset_level(self) -> None:
         if self._detector is not None:
             self._detector.reset_level()
+            self._update_notes(self._detector)
 
     def on_second_update(self, step: int) -> None:
         """Suspend spike detection after a second update in one step, since adversarial losses need not decrease."""
@@ -121,6 +123,7 @@ class LossMonitor:
             self._handle_anomaly(detector, detector.add(step, loss, update, metrics.learning_rate))
         elif self._settings.on_spike == "skip" and became_nonfinite:
             self._handle_anomaly(detector, detector.spike_before_nan(step))
+        self._update_notes(detector)
         if update > 0 and step in skipped_steps and step - 1 in skipped_steps:
             detail = f"step {step} was to be skipped, but the program modified parameters outside a torch optimizer"
             self._warn_once(NumericalFault(kind="spike", since=step - 1, step=step, until=step), detail)
@@ -139,9 +142,12 @@ class LossMonitor:
         if metrics.loss is not None and not self._is_detector_rank_known:
             self._is_detector_rank_known = True
             if ranks.is_loss_rank():
-                self._detector = self._engine.notes.spike_detector or spikes.SpikeDetector()
-                self._engine.notes.spike_detector = self._detector
+                history = self._engine.notes.loss_history
+                self._detector = spikes.SpikeDetector(**history._asdict()) if history else spikes.SpikeDetector()
         return self._detector
+
+    def _update_notes(self, detector: spikes.SpikeDetector) -> None:
+        self._engine.notes.loss_history = LossHistory(**vars(detector))
 
     def _warn_once(self, fault: NumericalFault, detail: str) -> None:
         if not self._has_warned:

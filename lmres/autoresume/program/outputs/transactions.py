@@ -10,85 +10,41 @@ following the table's last row at the snapshot.
 Import this module only if the program has imported ``sqlite3``, because Python can be built without it.
 """
 
-import base64
 import contextlib
 import sqlite3
-import zlib
 from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import dataclass, field
 from typing import Any
 
-import msgspec
-
+from lmres.adapters.schema.databases import ConnectionState, Row, TableState
+from lmres.adapters.schema.packed import Packed
 from lmres.outputs import databases
 
 COMPARED_ROWS = 10_000
 """How many of a table's last committed rows are checked for updates and deletions. New rows have no limit."""
 _LOST_PREFIX = "lmres lost "
-_Row = tuple[Any, ...]
 
 
-@dataclass
-class _TableState:
-    """A table at the snapshot. Each row begins with its key.
-
-    Attributes:
-        last_key: The largest key, or None if there is no row.
-        lost_keys: The rows of earlier lost steps that the program has not repeated yet.
-        inserted: The rows that the open transaction has added.
-        updated: The rows that it has changed.
-        deleted: The keys of the rows that it has removed.
-        is_whole: Whether ``updated`` has all rows, because the committed ones could not be read.
-    """
-
-    last_key: _Row | None = None
-    lost_keys: list[_Row] = field(default_factory=list)
-    inserted: list[_Row] = field(default_factory=list)
-    updated: list[_Row] = field(default_factory=list)
-    deleted: list[_Row] = field(default_factory=list)
-    is_whole: bool = False
-
-
-@dataclass
-class _ConnectionState:
-    """A connection at the snapshot.
-
-    Attributes:
-        path: The file of its database.
-        in_transaction: Whether it had an open transaction.
-        created: The SQL of the uncommitted tables, indexes and so on, by name.
-        tables: The state of each table, by name.
-        problem: Why the transaction could not be read, or an empty string.
-    """
-
-    path: str
-    in_transaction: bool
-    created: dict[str, str] = field(default_factory=dict)
-    tables: dict[str, _TableState] = field(default_factory=dict)
-    problem: str = ""
-
-
-def capture(objects: Iterable[object]) -> str:
-    """Return the encoded state of the connections among ``objects``, or an empty string if there is none."""
+def capture(objects: Iterable[object]) -> Packed[list[ConnectionState]] | None:
+    """Return the state of the connections among ``objects``, or None if there is none."""
     states = []
     for path, connection in _connections(objects):
-        state = _ConnectionState(path, connection.in_transaction)
+        state = ConnectionState(path, connection.in_transaction)
         try:
             with _plain_text(connection):
                 _read(connection, state)
         except OSError as error:  # it matters only if this snapshot is restored
             state.problem = str(error) if state.in_transaction else ""
         states.append(state)
-    return base64.b64encode(zlib.compress(msgspec.msgpack.encode(states), 1)).decode() if states else ""
+    return Packed.of(states) if states else None
 
 
-def restore(encoded: str, objects: Iterable[object]) -> None:
+def restore(packed: Packed[list[ConnectionState]], objects: Iterable[object]) -> None:
     """Apply the result of ``capture`` to the connections among ``objects``.
 
     Raises:
         OSError: If a transaction cannot be repeated.
     """
-    states = msgspec.msgpack.decode(zlib.decompress(base64.b64decode(encoded)), type=list[_ConnectionState])
+    states = packed.unpack(list[ConnectionState])
     live = list(_connections(objects))
     old_paths = {state.path for state in states}
     for state in states:
@@ -130,7 +86,7 @@ def _plain_text(connection: sqlite3.Connection) -> Iterator[None]:
         connection.text_factory = factory
 
 
-def _query(connection: sqlite3.Connection, sql: str, parameters: Sequence[object] = ()) -> list[_Row]:
+def _query(connection: sqlite3.Connection, sql: str, parameters: Sequence[object] = ()) -> list[Row]:
     with contextlib.closing(sqlite3.Cursor(connection)) as cursor:  # it does not have the program's row factory
         return cursor.execute(sql, parameters).fetchall()
 
@@ -167,25 +123,25 @@ class _Table:
         names = (name for name, sql in _schema(connection).items() if sql.startswith("CREATE TABLE"))
         return {name: cls(connection, name) for name in names}
 
-    def _select(self, columns: Sequence[str], rest: str, parameters: Sequence[object] = ()) -> list[_Row]:
+    def _select(self, columns: Sequence[str], rest: str, parameters: Sequence[object] = ()) -> list[Row]:
         values = ", ".join(f"+{column}" for column in columns)  # the program's converters skip an expression
         return _query(self._connection, f"select {values} from {self._name} {rest}", parameters)
 
-    def key_from_end(self, offset: int = 0) -> _Row | None:
+    def key_from_end(self, offset: int = 0) -> Row | None:
         order = ", ".join(f"{column} desc" for column in self.key)
         return next(iter(self._select(self.key, f"order by {order} limit 1 offset {offset}")), None)
 
-    def rows_after(self, key: _Row | None) -> dict[_Row, _Row]:
+    def rows_after(self, key: Row | None) -> dict[Row, Row]:
         condition = f"where ({self._keys}) > ({self._marks})" if key else ""
         return {row[: len(self.key)]: row for row in self._select(self.key + self._columns, condition, key or ())}
 
-    def repeat(self, state: _TableState) -> None:
+    def repeat(self, state: TableState) -> None:
         """Make the changes of the captured transaction that the table lacks."""
         size = len(self.key)
         at_key = f"where ({self._keys}) = ({self._marks})"
         columns = self.key + self._columns
 
-        def insert(conflict: str, row: _Row, skipped: int) -> None:
+        def insert(conflict: str, row: Row, skipped: int) -> None:
             names = columns[skipped:]
             target = f"{self._name} ({', '.join(names)}) values ({', '.join('?' * len(names))})"
             _query(self._connection, f"insert or {conflict} into {target}", row[skipped:])
@@ -206,7 +162,7 @@ class _Table:
             if (present := self._select(columns, at_key, row[:size])) != [row]:
                 insert("ignore", row, size if present else 0)  # another writer may have taken its rowid
 
-    def yield_lost_rows(self, state: _TableState) -> None:
+    def yield_lost_rows(self, state: TableState) -> None:
         """Let the program's next insertion of a unique value replace the row of a lost step that has it."""
         indexes = [index[1] for index in _query(self._connection, f"pragma main.index_list({self._name})") if index[2]]
         named = ([row[2] for row in _query(self._connection, f"pragma index_info({_quote(each)})")] for each in indexes)
@@ -233,7 +189,7 @@ class _Table:
         )
 
 
-def _read(connection: sqlite3.Connection, state: _ConnectionState) -> None:
+def _read(connection: sqlite3.Connection, state: ConnectionState) -> None:
     """Fill ``state``. The program's connection reads the file only if it is writing, so it takes no new lock."""
     try:
         with databases.connect(state.path, timeout_s=0) as committed:
@@ -254,8 +210,8 @@ def _read(connection: sqlite3.Connection, state: _ConnectionState) -> None:
             table.lost_keys = _query(connection, f"select * from temp.{_quote(name)}")
 
 
-def _last_keys(connection: sqlite3.Connection) -> dict[str, _TableState]:
-    return {name: _TableState(table.key_from_end()) for name, table in _Table.all(connection).items()}
+def _last_keys(connection: sqlite3.Connection) -> dict[str, TableState]:
+    return {name: TableState(table.key_from_end()) for name, table in _Table.all(connection).items()}
 
 
 def _is_being_written(observer: sqlite3.Connection) -> bool:
@@ -267,15 +223,13 @@ def _is_being_written(observer: sqlite3.Connection) -> bool:
     return False
 
 
-def _read_changes(
-    connection: sqlite3.Connection, committed: sqlite3.Connection | None, state: _ConnectionState
-) -> None:
+def _read_changes(connection: sqlite3.Connection, committed: sqlite3.Connection | None, state: ConnectionState) -> None:
     """Compare the program's view with the committed one. Without that, all rows count as updated."""
     old_schema = _schema(committed) if committed else {}
     old_tables = _Table.all(committed) if committed else {}
     state.created = {name: sql for name, sql in _schema(connection).items() if name not in old_schema}
     for name, table in _Table.all(connection).items():
-        changes = _TableState(table.key_from_end())
+        changes = TableState(table.key_from_end())
         state.tables[name] = changes
         if name not in old_tables:
             changes.updated = list(table.rows_after(None).values())
@@ -289,7 +243,7 @@ def _read_changes(
         changes.deleted = [key for key in old if key not in new]
 
 
-def _write(connection: sqlite3.Connection, state: _ConnectionState) -> None:
+def _write(connection: sqlite3.Connection, state: ConnectionState) -> None:
     was_in_transaction = connection.in_transaction
     for name, table in state.tables.items():
         with contextlib.suppress(sqlite3.OperationalError):  # it is gone or locked; the program sees any collision

@@ -16,6 +16,7 @@ from lmres.adapters.loaders.mover import LoaderRestorer
 from lmres.adapters.runtime import device_waits
 from lmres.adapters.schema.findings import Finding, Reason
 from lmres.adapters.schema.metadata import BASELINE_GRAPH, GRAPH
+from lmres.adapters.schema.structure import WarmupRange
 from lmres.adapters.snapshots.restoring import RestoreTargets, load_framework_state, stepped_optimizer_numbers
 from lmres.adapters.spi.registry import exactness_findings
 from lmres.adapters.steps.listeners import ForwardArguments
@@ -24,7 +25,6 @@ from lmres.adapters.verification import ranks
 from lmres.adapters.verification.verifier import join_findings
 from lmres.autoresume.program import hyperparameters
 from lmres.autoresume.program.call_path import leaves_position_in_frame
-from lmres.autoresume.program.structure import WarmupRange
 from lmres.autoresume.resume.attempt import VARIABLES_LABEL, ResumeAttempt, VariableWriter
 from lmres.autoresume.resume.comparing.setup_changes import SetupChanges
 from lmres.autoresume.resume.other_ranks import resizing

@@ -35,7 +35,9 @@ from lmres.adapters.capture.tensors import is_freed
 from lmres.adapters.interpose.patches import skip_compilation
 from lmres.adapters.runtime.call_stack import program_stack
 from lmres.adapters.schema.findings import Finding
+from lmres.adapters.schema.packed import Packed
 from lmres.adapters.schema.position import CallPath, LoopSite
+from lmres.adapters.schema.structure import WarmupRange
 from lmres.adapters.spi.hints import INTRA_STEP_FUNCTIONS
 from lmres.adapters.steps.listeners import ForwardArguments
 from lmres.adapters.variables import frames, nodes
@@ -48,7 +50,6 @@ from lmres.autoresume.program import loop_end, structure
 from lmres.autoresume.program.call_path import ActiveLoop
 from lmres.autoresume.program.engine import ProgramEngine
 from lmres.autoresume.program.source import SourceLoop, function_for_frame
-from lmres.autoresume.program.structure import WarmupRange
 from lmres.autoresume.resume.attempt import ResumeAttempt
 from lmres.autoresume.resume.restoring.program_writer import ProgramWriter
 from lmres.autoresume.resume.seeking.seeker import Seeker, matches_loop
@@ -384,14 +385,12 @@ class WarmupController:
         differences = self._contents.structure_differences(
             changes, frame, has_new_settings=self._final_writer.has_new_settings
         )
-        if differences or structure.graph_steps_of(changes) or self._lacks_objects(frame):
-            local_ranges = notes.warmup_ranges
-        else:
-            local_ranges = ""
-
-        (packed,) = ranks.first_nonempty([local_ranges], "stretches")
+        lacks_change = differences or structure.graph_steps_of(changes) or self._lacks_objects(frame)
+        own_text = notes.warmup_ranges.text if lacks_change and notes.warmup_ranges else ""
+        (text,) = ranks.first_nonempty([own_text], "stretches")
+        ranges = Packed[list[WarmupRange]](text).unpack(list[WarmupRange]) if text else []
         first_step = (notes.iteration_start_step or 0) if self._loop_builds_model else 0
-        return [step_range for step_range in structure.unpack(packed) if step_range.step >= first_step]
+        return [step_range for step_range in ranges if step_range.step >= first_step]
 
     def _lacks_objects(self, frame: FrameType) -> bool:
         """Return whether objects that the captured loop had created are still missing in this process."""

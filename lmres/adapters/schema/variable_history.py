@@ -1,17 +1,10 @@
 """What one rank has observed about the program's variables: when they changed, and whether they differ between ranks.
 
-Variables are identified by the ids of ``variables.locations``. The records are plain data. A ``VariableHistory`` is a
-part of each snapshot and of each donor state, and a ``RankRecord`` is written to the run's store.
+Variables are identified by the ids of ``variables.locations``. The history is a part of each snapshot and of each donor
+state in quorum mode.
 """
 
-from typing import TypeAlias
-
 import msgspec
-
-from lmres.adapters.schema.notes import Notes
-
-Position: TypeAlias = int | tuple[int, int, int]
-"""The value of an integer, or the start, stop and step of a range."""
 
 
 class Change(msgspec.Struct, array_like=True, frozen=True):
@@ -74,13 +67,6 @@ class VariableHistory(msgspec.Struct):
     unrestorable: str = ""
     unrestorable_names: tuple[str, ...] = ()
 
-    @staticmethod
-    def read(notes: Notes) -> "VariableHistory":
-        return msgspec.json.decode(notes.variable_history, type=VariableHistory)
-
-    def write(self, notes: Notes) -> None:
-        notes.variable_history = msgspec.json.encode(self).decode()
-
     def is_rank_local(self, variable: int) -> bool:
         """Return whether a variable differs between ranks. Samples are assumed to, until they have been compared."""
         return variable in self.differing or (variable in self.samples and variable not in self.compared)
@@ -105,36 +91,3 @@ class VariableHistory(msgspec.Struct):
                 if own != other:
                     differing.add(variable)
         return differing
-
-
-class RankRecord(msgspec.Struct, frozen=True):
-    """What a rank leaves in the store for its next process, which may run on another node.
-
-    Attributes:
-        history: The rank's history, with only its rank-local variables and those that no other replica has compared.
-        values: The serialized values of these variables, as far as they fit.
-    """
-
-    history: VariableHistory = msgspec.field(default_factory=VariableHistory)
-    values: dict[int, bytes] = {}
-
-
-class CounterRecord(msgspec.Struct, frozen=True):
-    """A rank's own counters after ``step``, in the iteration ``outer_number`` of the outermost loop.
-
-    Attributes:
-        batch_counts: The number of batches that each of its own loader passes has delivered, by the pass's length.
-    """
-
-    step: int = 0
-    outer_number: int = 0
-    positions: dict[int, Position] = {}
-    batch_counts: dict[int, int] = {}
-
-
-class DigestTable(msgspec.Struct, frozen=True):
-    """The digests that a rank offers for comparison after ``step``, and the differences that it already knows."""
-
-    step: int = 0
-    digests: dict[int, int] = {}
-    differing: set[int] = set()
