@@ -88,7 +88,7 @@ class ProgramAttachment(Attachment):
             self.context.reporter,
             own_checkpoints=self.context.own_checkpoints,
             on_restored=self.checkpointer.reserve_for,
-            on_adopted=self.adopt_checkpoint,
+            on_user_checkpoint_used=self.adopt_checkpoint,
             fail=self.context.on_failure,
         )
         self.engine.set_resumer(self.resumer)

@@ -1,6 +1,11 @@
 """Decide whether a resume continues the same training, and agree on the resume level with all ranks.
 
-The restore collects findings. Then the repeated steps are compared with their first execution (``comparison``).
+An example: the snapshot is of step 100, and the process died in step 104. It had recorded hashes of the batches, the
+losses and the weights of steps 101 to 103 (``record_step``). While the new process restores the snapshot, it collects
+*findings*: reasons to doubt that it has the same state. Then it repeats step 101, and compares it with those hashes
+(``comparison``). All ranks vote on the result (``vote``). If the step matches and no finding stands against it, the
+*level* of the resume is ``exact``. If the state is complete but the steps are other ones, the level is ``state``. If
+the step deviates for no known reason, this *attempt* fails, and a new process tries another way to resume.
 
 =================== ========================================== ====================================================
 finding             example                                    consequence under ``recovery.accept: equivalent``
@@ -36,7 +41,7 @@ import math
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
-from typing import Literal, NamedTuple
+from typing import Literal
 
 import torch
 
@@ -54,7 +59,8 @@ from lmres.adapters.verification.host_data import DataReport
 from lmres.adapters.verification.ranks import encode_flag
 from lmres.adapters.verification.required_steps import RequiredSteps
 from lmres.adapters.verification.step_hashes import HashKind, HashValue, PendingHash, StepHashes, resolve_hash
-from lmres.errors import ErrorHint, Incomplete, NotExact, OtherData, ResumeError, Unproved, UpdateDiffers
+from lmres.adapters.verification.vote import StepVote
+from lmres.errors import Incomplete, NotExact, OtherData, ResumeError, Unproved, UpdateDiffers
 from lmres.link.losses import ACCEPT_ADVICE, ignore_advice
 from lmres.link.settings import Acceptance, ResumeSettings
 
@@ -127,82 +133,6 @@ class ResumeFindings:
         return self.has_same_first_batch is False and not self.user_checkpoint_step
 
 
-class _Vote(NamedTuple):
-    """One rank's result for a repeated step.
-
-    All fields are strings, so that ``ranks.first_nonempty`` can combine the votes. The first three are joined
-    ``ResumeFindings``, and the last seven encode flags of ``ComparedStep``.
-
-    Attributes:
-        differences: The differences and the equivalences.
-        deviation: How the step differs from its first execution.
-        suspects_checkpoint: Non-empty if the user checkpoint may have caused that deviation.
-        host_differences: Names a rank that has moved, and the data that differs on its new host.
-        other_first_batch: Names a rank that has moved, and whose first batch differs there.
-        repeats_first_batch: Non-empty if a rank has had its first batch again. Otherwise the program may begin
-            differently at each start, and ``other_first_batch`` says nothing about a host.
-        other_batch: Names a rank that has moved, and whose batches at the restored position differ there.
-        repeats_batch: Non-empty if a rank that has stayed had the same batches at that position.
-        matched: ``ResumeFindings.matched``.
-        host_change: Names a rank that has moved, as the possible cause of a deviation.
-        moved_data, stayed_data, redrawn_data, unchanged_data: See ``DataReport.encode``.
-        other_setup: Non-empty if the setup has computed another value that may explain a deviation.
-        explained: Non-empty if a deviation has a known cause, and so does not fail the attempt.
-    """
-
-    differences: str
-    possible_differences: str
-    unverified: str
-    deviation: str
-    suspects_checkpoint: str
-    host_differences: str
-    other_first_batch: str
-    repeats_first_batch: str
-    other_batch: str
-    repeats_batch: str
-    matched: str
-    host_change: str
-    moved_data: str
-    stayed_data: str
-    redrawn_data: str
-    unchanged_data: str
-    other_setup: str
-    explained: str
-    is_nondeterministic: str
-    is_equal: str
-    has_same_bits: str
-    has_same_batch: str
-    has_different_batch: str
-    has_other_first_loss: str
-    has_next: str
-
-    @property
-    def hint(self) -> ErrorHint:
-        """The hint for the error with which a deviation fails the attempt."""
-        return "user_checkpoint" if self.suspects_checkpoint else ""
-
-    @property
-    def has_other_data(self) -> bool:
-        """Whether a rank has certainly read other data on its new host."""
-        return bool(self._other_batches)
-
-    @property
-    def _other_batches(self) -> str:
-        if self.other_first_batch and self.repeats_first_batch:
-            return self.other_first_batch
-        return self.other_batch if self.repeats_batch else ""
-
-    @property
-    def host_evidence(self) -> str:
-        """What suggests that a rank has other data on its new host, or an empty string."""
-        return self.host_differences or self._other_batches
-
-    @property
-    def suspected_host(self) -> str:
-        """``host_change``, unless a rank that has stayed deviates before any gradient of the new host reaches it."""
-        return "" if self.has_different_batch or self.has_other_first_loss else self.host_change
-
-
 @dataclass(slots=True)
 class _Verification:
     """The state of a verification, from ``ResumeVerifier.on_restored`` until no step is left to compare."""
@@ -255,8 +185,8 @@ class ResumeVerifier:
         self._batches: deque[HashValue] = deque(maxlen=MAX_BATCHES)
         self._losses: list[AsyncRead] = []
         self._cpu_losses: list[float] = []
-        self._last_sample: tuple[int, int | AsyncFingerprint] = (0, 0)
-        """The last step with a sample of its weights, and that sample."""
+        self._last_fingerprint: tuple[int, int | AsyncFingerprint] = (0, 0)
+        """The last step with a fingerprint of its weights, and that fingerprint."""
 
     @property
     def is_done(self) -> bool:
@@ -310,7 +240,7 @@ class ResumeVerifier:
     def on_restored(
         self,
         step: int,
-        sample: int | AsyncFingerprint,
+        fingerprint: int | AsyncFingerprint,
         actions: tuple[ResumeAction, ...] = ("write_back",),
         can_reread_data: bool = False,
     ) -> None:
@@ -318,13 +248,13 @@ class ResumeVerifier:
 
         Args:
             step: The restored step.
-            sample: The fingerprint of the restored weights.
+            fingerprint: The fingerprint of the restored weights.
             actions: The method of this resume.
             can_reread_data: Whether another attempt could reread the data from the beginning instead.
         """
         self._verification = _Verification(actions, can_reread_data)
-        self._last_sample = (step, sample)
-        self._comparison.begin(step, resolve_hash(sample))
+        self._last_fingerprint = (step, fingerprint)
+        self._comparison.begin(step, resolve_hash(fingerprint))
         self._hashes.hash_steps_after(step)
         may_have_other_data = self.findings.host_change and self.findings.data.changed  # only the vote can tell
         if not (self.findings.faults or may_have_other_data):
@@ -344,9 +274,9 @@ class ResumeVerifier:
     @property
     def is_repeatable(self) -> bool:
         """Whether the resumed steps are expected to have the same bits, so that a test of their results ends alike."""
-        _, sample = self._last_sample
+        _, fingerprint = self._last_fingerprint
         is_random = self._engine.notes.is_nondeterministic or self.findings.has_random_data
-        return not (isinstance(sample, AsyncFingerprint) or is_random or self.findings.environment_changes)
+        return not (isinstance(fingerprint, AsyncFingerprint) or is_random or self.findings.environment_changes)
 
     def report_user_checkpoint(self, step: int, snapshot_step: int, problem: str = "") -> None:
         """Report the level ``own_checkpoint`` after the next step.
@@ -394,20 +324,20 @@ class ResumeVerifier:
                 with plain_tensor_ops():
                     self._cpu_losses.append(loss.detach().item())
 
-    def record_step(self, step: int, sample: int | AsyncFingerprint) -> None:
+    def record_step(self, step: int, fingerprint: int | AsyncFingerprint) -> None:
         """Store the hashes of a finished step or, during a verification, compare them with the recorded hashes."""
-        last_step, last_sample = self._last_sample
-        self._last_sample = step, sample
+        last_step, last_fingerprint = self._last_fingerprint
+        self._last_fingerprint = step, fingerprint
 
-        hashes: dict[HashKind, HashValue] = {"weights": sample}
-        if isinstance(sample, AsyncFingerprint):
+        hashes: dict[HashKind, HashValue] = {"weights": fingerprint}
+        if isinstance(fingerprint, AsyncFingerprint):
             hashes["losses"] = PendingHash(self._losses, functools.partial(step_hashes.encode_loss_sum, self._losses))
             self._losses = []
-            if isinstance(last_sample, AsyncFingerprint) and last_step == step - 1:
+            if isinstance(last_fingerprint, AsyncFingerprint) and last_step == step - 1:
                 ignored_ulps = 0 if self.is_verifying else ROUNDING_ULPS
                 hashes["moved"] = PendingHash(
-                    (last_sample, sample),
-                    functools.partial(step_hashes.changed_tensor_mask, last_sample, sample, ignored_ulps),
+                    (last_fingerprint, fingerprint),
+                    functools.partial(step_hashes.changed_tensor_mask, last_fingerprint, fingerprint, ignored_ulps),
                 )
         elif self._cpu_losses:
             hashes["losses"] = step_hashes.encode_loss(sum(self._cpu_losses))
@@ -417,15 +347,18 @@ class ResumeVerifier:
             result = self._comparison.compare(step, hashes, self._batches)
             if result.has_different_batch:
                 self._engine.notes.rereads_data = False  # if the data was reread, that did not help
-                result = result._replace(is_nondeterministic=self._is_third_batch(step, self._verification))
+                result = result._replace(is_nondeterministic=self._differs_from_last_attempt(step, self._verification))
             self._verification.last_result = result
 
         self._batches.clear()
         for kind, value in hashes.items():
             self._store_hash(kind, step, value)
 
-    def _is_third_batch(self, step: int, verification: _Verification) -> bool:
-        """Record a deviating batch. Return whether the last attempt has read the data alike, and got yet another."""
+    def _differs_from_last_attempt(self, step: int, verification: _Verification) -> bool:
+        """Record a deviating batch. Return whether the last attempt, which read the data alike, got yet another one.
+
+        Three executions of the step have then had three batches, so the data is random by itself.
+        """
         hints = self._hashes.retry_hints
         method = [verification.can_reread_data, self._settings.hides_own_checkpoints]
         batch = [step, resolve_hash(self._batches[-1]) if self._batches else 0]
@@ -462,7 +395,7 @@ class ResumeVerifier:
         for callback in callbacks:
             callback()
 
-    def _local_vote(self, verification: _Verification) -> _Vote:
+    def _local_vote(self, verification: _Verification) -> StepVote:
         unverified = self._unverified_findings()
         findings = self.findings
         outcome = verification.last_result
@@ -494,7 +427,7 @@ class ResumeVerifier:
         has_other_batch = findings.has_other_last_batches or (outcome.has_different_batch and not can_retry_data)
         has_other_cause = findings.is_edited or findings.environment_changes
         is_host_cause = has_other_batch and not has_other_cause
-        return _Vote(
+        return StepVote(
             differences=differences,
             possible_differences=join_findings(findings.possible_differences) if self._level is None else "",
             unverified=join_findings(unverified),
@@ -508,15 +441,15 @@ class ResumeVerifier:
             matched=findings.matched,
             host_change=self._on_new_host(findings.machine_change or _UNCOMPARED_BATCH),
             **findings.data.encode(findings.host_change),
-            other_setup=encode_flag(self._has_other_setup()),
-            explained=encode_flag(outcome.is_nondeterministic or is_explained),
+            has_other_setup=encode_flag(self._has_other_setup()),
+            is_explained=encode_flag(outcome.is_nondeterministic or is_explained),
             is_nondeterministic=encode_flag(outcome.is_nondeterministic),
             is_equal=encode_flag(outcome.is_equal),
             has_same_bits=encode_flag(outcome.has_same_bits),
             has_same_batch=encode_flag(outcome.has_same_batch),
             has_different_batch=encode_flag(outcome.has_different_batch),
             has_other_first_loss=encode_flag(outcome.has_other_first_loss),
-            has_next=encode_flag(outcome.has_next),
+            has_next_step=encode_flag(outcome.has_next),
         )
 
     def _has_other_setup(self) -> bool:
@@ -541,7 +474,7 @@ class ResumeVerifier:
         verification.last_result = ComparedStep()
         if not self.is_local_only:
             with _withholding_peer_errors():
-                vote = _Vote(*ranks.first_nonempty(vote, f"level {self._engine.steps}"))
+                vote = StepVote(*ranks.first_nonempty(vote, f"level {self._engine.steps}"))
         self._apply_vote(verification, vote)
 
     def follow_votes(self) -> None:
@@ -558,16 +491,18 @@ class ResumeVerifier:
                 self._next_followed_step = self._comparison.restored_step + 1
                 for step in range(self._next_followed_step, self._next_followed_step + step_hashes.HASHED_STEPS):
                     ranks.submit(self._local_vote(self._verification), f"level {step}")
-            while self._verification and (vote := ranks.poll(f"level {self._next_followed_step}", len(_Vote._fields))):
+            while self._verification and (
+                vote := ranks.poll(f"level {self._next_followed_step}", len(StepVote._fields))
+            ):
                 self._next_followed_step += 1
-                self._apply_vote(self._verification, _Vote(*vote))
+                self._apply_vote(self._verification, StepVote(*vote))
 
     def _unverified_findings(self) -> list[Finding]:
         """Return the unverified findings that no earlier resume has shown to be harmless."""
         harmless = self._engine.notes.verified.harmless
         return [finding for finding in self.findings.unverified if finding not in harmless]
 
-    def _apply_vote(self, verification: _Verification, vote: _Vote) -> None:
+    def _apply_vote(self, verification: _Verification, vote: StepVote) -> None:
         """Act on the result of all ranks for a step. Only this method ends a verification, and only without errors."""
         if self._evaluate_vote(verification, vote):
             return
@@ -575,7 +510,7 @@ class ResumeVerifier:
             self.required_steps.waive()
         self._verification = None
 
-    def _evaluate_vote(self, verification: _Verification, vote: _Vote) -> bool:
+    def _evaluate_vote(self, verification: _Verification, vote: StepVote) -> bool:
         """Fail the attempt or report the resume level, and return whether the next step must be compared too."""
         notes = self._engine.notes
         step = self._comparison.restored_step
@@ -604,7 +539,7 @@ class ResumeVerifier:
         else:
             verified = "none" if reasons else vote.matched or "none"
         if reasons or self._level == "state":
-            if self._settings.must_repeat_results and vote.has_next:
+            if self._settings.must_repeat_results and vote.has_next_step:
                 return True
             self._downgrade(reasons, verified)
             return False
@@ -621,18 +556,18 @@ class ResumeVerifier:
             harmless = [*notes.verified.harmless, *unverified]
             notes.verified = VerifiedResume(verification.actions, harmless[-MAX_HARMLESS_FINDINGS:])
 
-        if vote.has_next:
+        if vote.has_next_step:
             return True
         method = describe_actions(verification.actions) if notes.verified.actions == verification.actions else ""
         self._reporter.report_verified(method, step, verification.equal_steps if is_verified else 0)
         self._comparison.reset()
         return False
 
-    def _require_same_data(self, vote: _Vote) -> None:
+    def _require_same_data(self, vote: StepVote) -> None:
         """Fail if a rank reads other data than before, and neither the user nor the program's chance is the cause."""
         evidence = host_data.blame_host(vote.moved_data, vote.stayed_data, vote.unchanged_data)
         is_random = bool(vote.is_nondeterministic) or self._engine.notes.is_nondeterministic
-        is_unexplained = bool(vote.deviation) and not (vote.differences or vote.explained)
+        is_unexplained = bool(vote.deviation) and not (vote.differences or vote.is_explained)
         if not (evidence or is_random) and (vote.has_other_data or (is_unexplained and self._is_host_suspect(vote))):
             evidence = join_findings(list(filter(None, [vote.host_evidence or vote.suspected_host, vote.deviation])))
         if evidence:
@@ -642,16 +577,16 @@ class ResumeVerifier:
             reason = f"the setup has computed other data ({vote.redrawn_data}), and {vote.deviation}"
             self._fail(NotExact(f"{reason}. Give that computation a fixed seed. {_NOT_EXACT_ADVICE}"))
 
-    def _is_host_suspect(self, vote: _Vote) -> bool:
+    def _is_host_suspect(self, vote: StepVote) -> bool:
         """Return whether a new host explains a deviation. Without evidence, the other strategies are tried first."""
         # No new host explains another batch on a rank that has stayed. ``has_other_data`` covers a rank that has moved.
         if vote.host_evidence and not vote.has_different_batch:
             return True
         return self._settings.is_last_attempt and bool(vote.suspected_host)
 
-    def _require_explanation(self, vote: _Vote) -> None:
+    def _require_explanation(self, vote: StepVote) -> None:
         """Fail the attempt unless something other than the resume explains the deviation of a step."""
-        if vote.differences or vote.other_setup or vote.explained or self._is_host_suspect(vote):
+        if vote.differences or vote.has_other_setup or vote.is_explained or self._is_host_suspect(vote):
             return
 
         details = vote.deviation
@@ -667,7 +602,7 @@ class ResumeVerifier:
             self._require_accepted([details])
         self._fail(Unproved(f"the resumed training diverged from the original run: {details}", hint=vote.hint))
 
-    def _require_same_batch(self, vote: _Vote) -> None:
+    def _require_same_batch(self, vote: StepVote) -> None:
         """Fail a restore without seeking, unless its first step has been shown to have the right batch."""
         if vote.has_different_batch or not (vote.has_same_batch or vote.is_equal):
             step = self._comparison.restored_step + 1
@@ -676,13 +611,13 @@ class ResumeVerifier:
             )
         self.findings.may_have_stale_batch = False
 
-    def _require_same_results(self, verification: _Verification, vote: _Vote) -> None:
+    def _require_same_results(self, verification: _Verification, vote: StepVote) -> None:
         """Fail an update with ``--same`` if a repeated step deviates, or if no step gives evidence of equality."""
         if vote.deviation:
             message = f"the new code does not repeat the old code's results: {vote.deviation}"
             is_data_suspect = verification.can_reread_data and not (vote.has_same_batch or self._settings.failures)
             self._fail(Unproved(message, hint=vote.hint) if is_data_suspect else UpdateDiffers(message))
-        if not (vote.has_next or vote.is_equal or verification.equal_steps):
+        if not (vote.has_next_step or vote.is_equal or verification.equal_steps):
             self._fail(UpdateDiffers("no repeated step could be compared with the old code's; update without --same"))
 
     def _require_accepted(self, reasons: Sequence[Reason]) -> None:
@@ -733,12 +668,12 @@ def join_findings(findings: Sequence[object]) -> str:
     return text
 
 
-def _reasons_against_exact(vote: _Vote, verification: _Verification) -> list[str]:
+def _reasons_against_exact(vote: StepVote, verification: _Verification) -> list[str]:
     """Return the reasons for the level ``state``: what was observed, and then its causes, the most certain first."""
     reasons = [vote.deviation, vote.differences]
     possible_differences = "" if vote.is_equal else vote.possible_differences
     is_ruled_out = any(reasons) or bool(possible_differences) or vote.has_other_data
-    if vote.has_next and not is_ruled_out:
+    if vote.has_next_step and not is_ruled_out:
         return []
 
     # On a GPU, the losses of the other ranks stay close for a few steps even if one rank has other data.

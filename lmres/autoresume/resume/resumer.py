@@ -1,10 +1,19 @@
 """The state machine that brings a restarted program to the step of a snapshot. README.md lists its transitions.
 
-The ``Seeker`` steers the program to the loop head at which the snapshot was taken. The setup ends at the first loop on
-that call path. There the ``Resumer`` compares the setup's values with those of the captured process, and copies earlier
-output files whose paths have changed. Then the warm-up iterations run (``warmup``). The captured variables are written
-at the head of each outer loop, and the whole training state is restored at the head of the innermost loop
-(``restore_point``).
+An example, with a snapshot from epoch 3, batch 40::
+
+    model, loader = build()          # the *setup*, which runs as at any start
+    for epoch in range(10):          # on_first_loop: the setup is compared with that of the captured process
+        sampler.set_epoch(epoch)     # on_loop_head: the variables get their captured values, so epoch is 3
+        for batch in loader:
+            train(batch)             # on_loop_head(is_last=True): the *restore point*, where the loader is moved to
+                                     # batch 40, and the whole training state is restored
+
+The loops that were running at the snapshot are its *call path*. The ``Seeker`` steers the program along it, which is
+called *seeking*, and calls the methods named above. Before that, a *warm-up iteration* runs the loop's body once, for
+what the program builds in its first step. From the first loop until the restore point, a *sandbox* blocks the writes
+and requests that the program has already made before the restart. A *user checkpoint* is one that the program saves
+and loads by itself. If the setup has loaded one that is ahead of the snapshot, the program continues from that.
 
 After a failure, ``strategy`` chooses the next attempt. By the retry hints, that attempt also skips the warm-up
 iterations if they caused the failure, and rereads all data if a data loader did.
@@ -123,7 +132,7 @@ class Resumer(ResumeListener):
         reporter: Reports the progress and the result of the resume.
         own_checkpoints: Knows which user checkpoints the run has saved.
         on_restored: Called with the snapshot after the restore, unless the snapshot was resharded.
-        on_adopted: Called with the step of a user checkpoint that is used instead, and any problem that is the cause.
+        on_user_checkpoint_used: Called with the step of that checkpoint, and with the problem that has led to it.
         fail: Terminates the process with the given error.
 
     Raises:
@@ -145,19 +154,19 @@ class Resumer(ResumeListener):
         *,
         own_checkpoints: WorkerCheckpoints,
         on_restored: Callable[[RestoredSnapshot], None],
-        on_adopted: Callable[[int, str], None],
+        on_user_checkpoint_used: Callable[[int, str], None],
         fail: Callable[[Failure], None],
     ) -> None:
         self._engine = engine
         self._settings = settings
         self._reporter = reporter
         self._outputs = outputs
-        self._step = restored.step
+        self._snapshot_step = restored.step
         self._on_restored = on_restored
-        self._on_adopted = on_adopted
+        self._on_user_checkpoint_used = on_user_checkpoint_used
         self._own_checkpoints = own_checkpoints
-        self._on_failure = fail
-        self._move_iterators = True
+        self._terminate = fail
+        self._must_move_iterators = True
         """False if the program starts its loop at the resume step by itself, so its iterators must not be moved."""
         self._is_restoring = False
         """Whether the state is being restored, without the sandbox. No exception may reach the program then."""
@@ -167,7 +176,7 @@ class Resumer(ResumeListener):
         source = restored.reshard_source
         resharding = prepare_resharding(captured, source, settings, reporter) if source else None
         # In quorum mode, the snapshot may come directly from another replica group instead of a vault.
-        is_borrowed = restored.source == "replica" and restored.origin < 0
+        is_from_other_replica = restored.source == "replica" and restored.origin < 0
         deferred_reads = DeferredReads(lambda: self._seeker.watch_all_calls(), self._fail_on_error)  # noqa: PLW0108 (made below)
         sandbox = Sandbox(engine, outputs.is_output, deferred_reads.on_c_call)
         self._sandbox = sandbox
@@ -188,7 +197,7 @@ class Resumer(ResumeListener):
             writer_class=writer_class,
             resharding=resharding,
             resize_rules=resize_rules,
-            is_snapshot_shared=is_borrowed or bool(resharding and resharding.shares_donor),
+            is_snapshot_shared=is_from_other_replica or bool(resharding and resharding.shares_donor),
         )
         self._state: _InSetup | _Seeking | None = _InSetup(attempt)
         """None once the resume is over and the program is training."""
@@ -198,9 +207,9 @@ class Resumer(ResumeListener):
         with attempt.best_effort("the snapshot's metadata"):
             _restore_engine_state(attempt)
         earlier_outputs.protect_from_setup(attempt, outputs)
-        self._choice = choose_attempt(settings, hashes.retry_hints, engine.notes)
-        self._strategy = self._choice.strategy
-        hiding.prepare_resume(attempt, self._choice, outputs)
+        self._attempt_choice = choose_attempt(settings, hashes.retry_hints, engine.notes)
+        self._strategy = self._attempt_choice.strategy
+        hiding.prepare_resume(attempt, self._attempt_choice, outputs)
 
         call_path = self._call_path_to_follow(captured.call_path)
         self._seeker: Seeker = Seeker(
@@ -223,7 +232,7 @@ class Resumer(ResumeListener):
             user_checkpoints.register_save_hook(lambda _: deferred_reads.read_all())
             deferred_reads.install()
         with attempt.best_effort("the position in the training loop"):
-            attempt.writer_class.prepare(self._attempt, self._seeker, move_iterators=self._move_iterators)
+            attempt.writer_class.prepare(self._attempt, self._seeker, move_iterators=self._must_move_iterators)
 
     def _call_path_to_follow(self, captured: CallPath) -> CallPath:
         """Return the captured call path, or an empty one to restore the snapshot at the first forward pass.
@@ -259,12 +268,12 @@ class Resumer(ResumeListener):
     def _can_use_user_checkpoint(self) -> bool:
         """Whether the program has loaded a user checkpoint of the snapshot's step, and may continue from it."""
         state = self._state
-        if not isinstance(state, _Seeking) or state.restore_point.user_checkpoint_step != self._step:
+        if not isinstance(state, _Seeking) or state.restore_point.user_checkpoint_step != self._snapshot_step:
             return False
         needs_snapshot = (
             state.attempt.settings.must_use_snapshot or self._settings.accept == "exact" or self._settings.is_finished
         )
-        return self._move_iterators and not needs_snapshot
+        return self._must_move_iterators and not needs_snapshot
 
     # -- error handling ------------------------------------------------------------------------------------------------
 
@@ -279,7 +288,7 @@ class Resumer(ResumeListener):
                 self._reporter.mark_progress()
                 yield
         except TooShort as error:  # without its loop position, a new job would repeat the epochs
-            message = f"the program cannot continue at step {self._step}: {error}"
+            message = f"the program cannot continue at step {self._snapshot_step}: {error}"
             if self._settings.is_new_job and not self._can_use_user_checkpoint:
                 self._fail(StateMismatch(message))
             else:
@@ -291,7 +300,7 @@ class Resumer(ResumeListener):
                 if not isinstance(error, Exception):
                     raise
                 reraise_if_from_signal(error)
-            message = f"the state of step {self._step} could not be restored: {explain_error(error)}"
+            message = f"the state of step {self._snapshot_step} could not be restored: {explain_error(error)}"
             self._fail(ResumeError(message, hint="internal"))
 
     def _on_seek_error(self, error: Exception) -> None:
@@ -302,12 +311,12 @@ class Resumer(ResumeListener):
         try:
             self.stop()
         finally:
-            self._on_failure(error)
+            self._terminate(error)
         raise error
 
     def _seek_failure_message(self, event: str) -> str:
         running = self._attempt.captured.call_path.running
-        message = f"the program {event} before it could resume at step {self._step}"
+        message = f"the program {event} before it could resume at step {self._snapshot_step}"
         if running:
             message += f" in the loop {running[-1]}"
         return message
@@ -386,7 +395,8 @@ class Resumer(ResumeListener):
 
             # A program that saved a checkpoint at its loop exit starts with the iteration after the captured one.
             is_after_exit = (
-                state.attempt.captured.call_path.exit and state.restore_point.user_checkpoint_step == self._step
+                state.attempt.captured.call_path.exit
+                and state.restore_point.user_checkpoint_step == self._snapshot_step
             )
             is_first_iteration = not state.warmup_steps and not is_after_exit
             if writer is not None and is_first_iteration:
@@ -429,7 +439,7 @@ class Resumer(ResumeListener):
             if was_loop_empty and self._use_user_checkpoint_if_ahead(1):
                 if self._engine.end_listener is not None:
                     self._engine.end_listener.notify_empty_loop()
-            elif state.attempt.captured.call_path.exit and not self._move_iterators:  # no iteration was left
+            elif state.attempt.captured.call_path.exit and not self._must_move_iterators:  # no iteration was left
                 program_frame = program_stack(sys._getframe())[-1]
                 self._restore_snapshot(program_frame, None)
             else:
@@ -438,7 +448,7 @@ class Resumer(ResumeListener):
     # -- called by the engine; see ``ResumeListener`` ------------------------------------------------------------------
 
     def on_explicit_start(self) -> None:
-        self._move_iterators = False
+        self._must_move_iterators = False
         if isinstance(self._state, _InSetup) and not self._state.attempt.captured.call_path.exit:
             self._seeker.clear_call_path()
 
@@ -491,7 +501,7 @@ class Resumer(ResumeListener):
                 if isinstance(self._state, _InSetup):
                     self._end_setup(frame)
                 if self._state is not None and self._seeking.restore_point.writer.is_restore_point(
-                    frame, move_iterators=self._move_iterators
+                    frame, move_iterators=self._must_move_iterators
                 ):
                     self._restore_snapshot(frame, arguments)
 
@@ -513,10 +523,10 @@ class Resumer(ResumeListener):
             return  # the earlier job stopped itself, and after loading its checkpoint the program chose not to train
         # A program that ends without an optimizer has only printed its usage, unless it has met the run's leftovers.
         was_training = not has_stopped_itself and not self._attempt.captured.call_path.exit
-        sees_leftovers = self._strategy.hides == "nothing"
-        may_have_refused = was_training and sees_leftovers and places.is_same_command(self._engine.notes)
-        if may_have_refused or self._engine.objects.optimizers.count or self._engine.phase != "setup":
-            self._on_failure(self._early_exit_error("ended"))
+        saw_earlier_outputs = self._strategy.hides == "nothing"
+        may_have_refused_them = was_training and saw_earlier_outputs and places.is_same_command(self._engine.notes)
+        if may_have_refused_them or self._engine.objects.optimizers.count or self._engine.phase != "setup":
+            self._terminate(self._early_exit_error("ended"))
 
     # -- transitions ---------------------------------------------------------------------------------------------------
 
@@ -526,7 +536,7 @@ class Resumer(ResumeListener):
         engine = self._engine
         attempt = self._attempt
         attempt.hashes.retry_hints.record(in_setup=False)
-        if not (self._seeker.has_call_path and self._move_iterators):  # no warm-up iteration follows
+        if not (self._seeker.has_call_path and self._must_move_iterators):  # no warm-up iteration follows
             attempt.captured.await_tensors()
         contents = attempt.contents
         engine.start_seeking()
@@ -552,21 +562,21 @@ class Resumer(ResumeListener):
             writer = attempt.writer_class.after_setup(attempt, frame, setup_walk, changes)
             check_new_job(attempt, writer, changes, self._outputs, self._fail)
 
-        user_checkpoint = CheckpointChoice(
+        checkpoint_choice = CheckpointChoice(
             attempt,
             writer,
             changes,
             are_checkpoints_hidden=self._strategy.hides == "checkpoints",
-            move_iterators=self._move_iterators,
+            move_iterators=self._must_move_iterators,
         )
-        user_checkpoint.find_step(setup_walk, rank0_step)
-        self._record_changes(writer, changes, user_checkpoint.known_step)
-        user_checkpoint.agree_on_undoing(self._own_checkpoints, has_call_path=self._seeker.has_call_path)
+        checkpoint_choice.find_step(setup_walk, rank0_step)
+        self._record_changes(writer, changes, checkpoint_choice.known_step)
+        checkpoint_choice.agree_on_undoing(self._own_checkpoints, has_call_path=self._seeker.has_call_path)
         update = None
         if self._settings.is_update and writer is not None:
-            update = ProgramUpdate(attempt, changes, writer.setup_differences, schedules, user_checkpoint.known_step)
-        restore_point = RestorePoint(attempt, writer, changes, schedules, user_checkpoint.known_step, update)
-        state = _Seeking(attempt, user_checkpoint, restore_point)
+            update = ProgramUpdate(attempt, changes, writer.setup_differences, schedules, checkpoint_choice.known_step)
+        restore_point = RestorePoint(attempt, writer, changes, schedules, checkpoint_choice.known_step, update)
+        state = _Seeking(attempt, checkpoint_choice, restore_point)
         self._state = state
         if writer is not None:
             writer.mover.has_stale_data = self._outputs.has_dropped_cache
@@ -574,14 +584,14 @@ class Resumer(ResumeListener):
         if isinstance(writer, ProgramWriter):
             self._prepare_graph(writer, setup_walk)
 
-        if user_checkpoint.agree_on_use():
-            self._use_user_checkpoint(user_checkpoint.step)
+        if checkpoint_choice.agree_on_use():
+            self._use_user_checkpoint(checkpoint_choice.step)
         elif self._settings.may_give_up and self._can_use_user_checkpoint:
-            self._use_user_checkpoint(user_checkpoint.step, "the position in the training loop cannot be restored")
+            self._use_user_checkpoint(checkpoint_choice.step, "the position in the training loop cannot be restored")
         elif (
             self._seeker.has_call_path
             and state.writer is not None
-            and self._move_iterators
+            and self._must_move_iterators
             and not attempt.verifier.is_local_only
         ):
             controller = warmup.WarmupController(
@@ -632,7 +642,7 @@ class Resumer(ResumeListener):
         """
         is_ahead = iterations > 0 and self._seeking.checkpoint_choice.may_use_if_ahead
         if is_ahead:
-            self._use_user_checkpoint(self._step + iterations)
+            self._use_user_checkpoint(self._snapshot_step + iterations)
         return is_ahead
 
     def _use_user_checkpoint(self, step: int, problem: str = "") -> None:
@@ -640,7 +650,7 @@ class Resumer(ResumeListener):
         if self._settings.is_last_attempt and not self._settings.may_give_up:
             raise ResumeError(f"the program's own checkpoint of step {step} would replace the snapshot")
         self._attempt.captured.await_tensors()  # until then, the vault takes no new snapshot
-        self._on_adopted(step, problem)
+        self._on_user_checkpoint_used(step, problem)
         self._start_training(step, [])
 
     def _restore_snapshot(self, frame: FrameType, arguments: ForwardArguments | None) -> None:
@@ -658,23 +668,23 @@ class Resumer(ResumeListener):
         self._is_restoring = True
         self.stop(restore_files=True)
         stepped = state.restore_point.restore(
-            frame, arguments, move_iterators=self._move_iterators, has_warmup=state.warmup_controller is not None
+            frame, arguments, move_iterators=self._must_move_iterators, has_warmup=state.warmup_controller is not None
         )
         if not attempt.is_snapshot_shared:
             with attempt.best_effort("the uncommitted rows of a database"):
                 attempt.contents.restore_transactions(frame)
         duration_ms = (time.perf_counter() - start_s) * 1000
-        self._reporter.report_restored(self._step, restored.source, restored.bytes, duration_ms)
+        self._reporter.report_restored(self._snapshot_step, restored.source, restored.bytes, duration_ms)
         self._reporter.report_restored_passes(attempt.contents.passes.running())
 
         writer = state.restore_point.writer
         sample = attempt.contents.fingerprint(with_buffers=True)
         actions = _list_actions(state.warmup_steps, has_reread_data=writer.has_reread_data)
         attempt.verifier.required_steps.is_from_files = restored.source == "durable"
-        attempt.verifier.on_restored(self._step, sample, actions, writer.can_reread_data)
+        attempt.verifier.on_restored(self._snapshot_step, sample, actions, writer.can_reread_data)
         if attempt.resharding is None:
             self._on_restored(restored)
-        self._start_training(self._step, stepped)
+        self._start_training(self._snapshot_step, stepped)
 
     def _start_training(self, step: int, stepped: list[int]) -> None:
         """End the resume and let the program train.
@@ -686,7 +696,7 @@ class Resumer(ResumeListener):
         self.stop(restore_files=True)
         self._attempt.deferred_reads.end()
         earlier_outputs.prepare_training(self._attempt, self._outputs)
-        self._choice.remember(self._engine.notes)
+        self._attempt_choice.remember(self._engine.notes)
         self._attempt.contents.passes.drop_batches()
         self._seeking.restore_point.writer.release()
         self._state = None  # releases the snapshot and the setup's objects
