@@ -100,10 +100,12 @@ def upgrade_notes(metadata: dict[str, Any], stored_format: int) -> None:
 def _from_strings(notes: dict[str, Any]) -> None:
     """Formats up to 17 have records as strings, each in an encoding of its own."""
     for name in ("warmup_ranges", "transactions"):
-        notes[name] = {"text": notes[name]} if notes.get(name) else None
-    history = msgspec.json.decode(notes.get("variable_history", "{}"), type=VariableHistory)
-    notes["variable_history"] = {"text": Packed.of(history).text}
-    notes["output_sizes"] = json.loads(notes.get("output_sizes") or "null")
+        if text := notes.pop(name, ""):
+            notes[name] = {"text": text}
+    if text := notes.pop("variable_history", ""):
+        notes["variable_history"] = {"text": Packed.of(msgspec.json.decode(text, type=VariableHistory)).text}
+    if text := notes.pop("output_sizes", ""):
+        notes["output_sizes"] = json.loads(text)
     if detector := notes.pop("spike_detector", None):
         notes["loss_history"] = [detector.get(name, default) for name, default in _SPIKE_DETECTOR.items()]
 

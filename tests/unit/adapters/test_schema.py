@@ -1,8 +1,10 @@
 """The stored records survive their encoding, older ones are converted, and none depends on a message's wording."""
 
+import base64
 import inspect
 import json
 import math
+import zlib
 from dataclasses import fields
 from typing import get_args
 
@@ -11,15 +13,18 @@ import pytest
 import torch
 
 from lmres.adapters.schema import findings
+from lmres.adapters.schema.databases import ConnectionState
 from lmres.adapters.schema.findings import Finding, FindingCode, ResumeAction
 from lmres.adapters.schema.metadata import SetupMetadata, SnapshotMetadata, StateMetadata
 from lmres.adapters.schema.notes import KnownStrategy, LoggedStep, Notes, VerifiedResume
+from lmres.adapters.schema.structure import WarmupRange
 from lmres.adapters.steps.engine import StepEngine
 from lmres.adapters.steps.settings import initial_settings
 from lmres.adapters.variables.nodes import GraphNode, Kind, path_of
 from lmres.autoresume.program import structure
 from lmres.migrations import notes as old_notes
 from lmres.migrations.findings import upgrade_finding
+from lmres.scout.spikes import SpikeDetector
 from tests.support.messages import mentions
 
 UNSOUGHT = "the position in the training loop cannot be restored"
@@ -76,7 +81,8 @@ def test_an_adapter_stores_only_plain_values():
 
 
 def test_the_notes_of_format_15_become_fields_and_an_adapter_keeps_its_own():
-    assert {*old_notes._FIELDS.values(), *old_notes._DICT_FIELDS.values()} <= {field.name for field in fields(Notes)}
+    known = {"spike_detector", *(field.name for field in fields(Notes))}
+    assert {*old_notes._FIELDS.values(), *old_notes._DICT_FIELDS.values()} <= known
     learned = {
         "a resume runs no round": True,
         "highest step in runs/a": [5, None],
@@ -101,6 +107,60 @@ def test_the_notes_of_format_15_become_fields_and_an_adapter_keeps_its_own():
     engine.restore_metadata(metadata.notes, [])
     assert engine.learned == {"folder": "run-3"}
     assert from_format_15(learned={}, unsought="").unsought is None
+
+
+@pytest.mark.parametrize("stored_format", [16, 17])
+def test_the_strings_of_older_notes_become_records(stored_format):
+    def text_of(value):
+        return base64.b64encode(zlib.compress(msgspec.msgpack.encode(value))).decode()
+
+    names = [
+        "calm",
+        "episode",
+        "is_wild",
+        "level",
+        "far",
+        "rate",
+        "top_level",
+        "top_update",
+        "top_rate",
+        "quiet",
+        "told",
+    ]
+    values = [[1.0], [9.0], True, 1.5, 0.5, 0.01, 2.5, 3.5, 0.02, 40, [7, 8.0]]
+    old = {
+        "warmup_ranges": text_of([[3, [[], [], None], b"graph", b"first", [], 5, None]]),
+        "transactions": text_of([{"path": "a.db", "in_transaction": True, "tables": {"t": {"inserted": [[1, b"x"]]}}}]),
+        "variable_history": '{"step":9,"changes":{"5":[6,7]},"outer":{"number":2,"inputs":{"5":"eA=="}}}',
+        "output_sizes": '[4, ["log"], {"log": [10, 11, true, false, [[2, 3]]]}]',
+        "spike_detector": dict(reversed(list(zip(names, values, strict=True)))),
+    }
+    metadata = stored() | {"notes": old}
+    old_notes.upgrade_notes(metadata, stored_format)
+    notes = SnapshotMetadata.decode(metadata).notes
+    (warmup,), (connection,) = (
+        notes.warmup_ranges.unpack(list[WarmupRange]),
+        notes.transactions.unpack(list[ConnectionState]),
+    )
+    assert (warmup.step, warmup.graph, warmup.end_step) == (3, b"graph", 5)
+    assert connection.tables["t"].inserted == [(1, b"x")]
+    history = notes.read_variable_history()
+    assert (history.step, history.changes[5].since, history.outer.inputs) == (9, 7, {5: b"x"})
+    assert notes.output_sizes.files == {"log": (10, 11, True, False, [[2, 3]])}
+    detector = SpikeDetector(**notes.loss_history._asdict())
+    assert detector == SpikeDetector(
+        baseline_losses=[1.0],
+        episode_losses=[9.0],
+        has_outlier_update=True,
+        level=1.5,
+        outlier_distance=0.5,
+        learning_rate=0.01,
+        highest_level=2.5,
+        largest_update=3.5,
+        highest_learning_rate=0.02,
+        stable_steps=40,
+        last_reported=(7, 8.0),
+    )
 
 
 def test_the_notes_that_nothing_reads_are_dropped():
