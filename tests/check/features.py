@@ -158,7 +158,7 @@ FEATURES = {
         "*/cli/doctor* */cli/bench */cli/simulate */drill/* */fleet/*",
     ),
     "recipes": Feature("the recipes for Slurm, Kubernetes and ssh", "*/project/examples"),
-    "docs": Feature("the manual, its guides and the demonstration", "unit/project/*"),
+    "docs": Feature("the manual, its guides and the demonstration", "unit/project/* check/documents"),
     "packaging": Feature(
         "the wheel, and other versions of Python, torch and the frameworks",
         "contract/project/* */project/public_api */project/imports",

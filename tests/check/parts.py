@@ -13,7 +13,7 @@ ROOT = Path(__file__).resolve().parents[2]
 TESTS = ROOT / "tests"
 
 PARTS = {
-    "source": "formatting, lint, types, the rules of imports, and the site",
+    "source": "formatting, lint, types, the rules of imports, the documents and the site",
     "quick": "unit, golden and property tests",
     "seeds": "the simulator: its seeds, and the bugs that are planted in it",
     "contracts": "contract suites, and tests on the simulated device",

@@ -1,4 +1,4 @@
-"""Formatting, lint, types, the rules of imports, and the site. ``tests/fix.sh`` repairs the first two."""
+"""Formatting, lint, types, the rules of imports, the documents and the site. ``tests/fix.sh`` repairs the first two."""
 
 import os
 import subprocess
@@ -39,6 +39,10 @@ def test_types():
 
 def test_imports():
     check("lint-imports", "--no-logo")
+
+
+def test_documents():
+    check("python", "-m", "tests.check.documents")
 
 
 def test_the_site_is_built_without_a_warning(tmp_path):

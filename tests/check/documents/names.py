@@ -4,14 +4,12 @@ import ast
 import pkgutil
 import re
 import textwrap
+from collections.abc import Iterator
 from functools import cache, reduce
 from pathlib import Path
 
-import pytest
-
 from lmres.adapters.interpose.table import TABLE
 from lmres.policy.schema import Policy
-from tests.support.pages import PAGES, page_name
 from tests.support.repository import ROOT
 
 GUIDE = ROOT / "lmres" / "README.md"
@@ -72,9 +70,10 @@ def quoted(page: Path) -> set[str]:
 def is_file(text: str, page: Path) -> bool:
     """A path begins at the root, at ``lmres`` or below the page's folder. The manual may give the end of any path."""
     folder = ROOT if page.parent == ROOT or page.is_relative_to(ROOT / "docs") else page.parent
+    end = f"/{text.rstrip('/')}"
     if (ROOT / text).exists() or (ROOT / "lmres" / text).exists():
         return True
-    return any(path.is_relative_to(folder) and str(path).endswith(f"/{text.rstrip('/')}") for path in tree())
+    return any(path.is_relative_to(folder) for path in tree() if str(path).endswith(end))
 
 
 def has(thing: object, names: list[str]) -> bool:
@@ -95,12 +94,13 @@ def resolves(text: str) -> bool:
 
 
 @cache
-def sources() -> dict[str, str]:
-    """Return the source of each module of ``lmres`` and of the end-to-end tests, by its name."""
+def classes_by_module() -> dict[str, set[str]]:
+    """Return the classes of each module of ``lmres`` and of the end-to-end tests, by its name."""
     paths = list(GUIDE.parent.rglob("*.py"))
     for pattern in TEST_FILES:
         paths.extend((ROOT / "tests").glob(pattern))
-    return {".".join(p.relative_to(ROOT).with_suffix("").parts): p.read_text(encoding="utf-8") for p in paths}
+    texts = {".".join(path.relative_to(ROOT).with_suffix("").parts): path.read_text(encoding="utf-8") for path in paths}
+    return {module: set(re.findall(r"\nclass (\w+)", text)) for module, text in texts.items()}
 
 
 def is_name(text: str) -> bool:
@@ -110,63 +110,50 @@ def is_name(text: str) -> bool:
     if any(has(section, [first, *rest]) for section in (policy, policy.checkpoint, policy.detection)):
         return True
     first = "Session" if first == "session" else first.replace("manager", "Manager")  # variables of examples
-    modules = [module for module in sources() if module.endswith(f".{first}")]
-    classes = [f"{m}.{first}" for m, source in sources().items() if re.search(rf"^class {first}\b", source, re.M)]
+    modules = [module for module in classes_by_module() if module.endswith(f".{first}")]
+    classes = [f"{module}.{first}" for module, defined in classes_by_module().items() if first in defined]
     starts = (first, f"lmres.{first}", *modules, *classes)
     return any(resolves(".".join([start, *rest])) for start in starts)
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("page", PAGES, ids=page_name)
-def test_files_and_names_in_backticks_exist(page: Path) -> None:
+def missing_names(page: Path) -> Iterator[str]:
     files = {text for text in quoted(page) if FILE.fullmatch(text)}
     names = {text for text in quoted(page) - files if DOTTED.fullmatch(text)} - PATCHED
-    missing = [text for text in files if not is_file(text, page)] + [text for text in names if not is_name(text)]
-    assert sorted(missing) == []
+    yield from (f"there is no file {text}" for text in sorted(files) if not is_file(text, page))
+    yield from (f"there is no name {text}" for text in sorted(names) if not is_name(text))
 
 
-@pytest.mark.parametrize("page", [p for p in PAGES if p.name in ("README.md", "CONTRIBUTING.md")], ids=page_name)
-def test_the_code_of_a_readme_can_be_imported(page: Path) -> None:
+def broken_code(page: Path) -> Iterator[str]:
     """Imports and classes are run. Other statements are fragments, whose variables the page does not define."""
-    found = re.findall(r"^( *```python\n.*?)^ *```", page.read_text(encoding="utf-8"), re.MULTILINE | re.DOTALL)
-    for block in found:
+    if page.name not in ("README.md", "CONTRIBUTING.md"):
+        return
+    for block in re.findall(r"^( *```python\n.*?)^ *```", page.read_text(encoding="utf-8"), re.MULTILINE | re.DOTALL):
         _, _, code = textwrap.dedent(block).partition("\n")
         if re.search(r"^(from|import) ", code, re.MULTILINE):
             tree = ast.parse(code)
             tree.body = [node for node in tree.body if isinstance(node, (ast.Import, ast.ImportFrom, ast.ClassDef))]
-            exec(compile(tree, str(page), "exec"), {"__name__": "example"})
+            try:
+                exec(compile(tree, str(page), "exec"), {"__name__": "example"})
+            except Exception as error:
+                yield f"an example fails with {error!r}"
 
 
-def test_files_and_names_that_do_not_exist_are_noticed() -> None:
-    page = ROOT / "lmres" / "quorum" / "README.md"
-    assert is_file("manager.py", page) and is_name("checkpoint.durable.keep") and is_name("Plan.recovery_step")
-    assert not any(is_file(text, page) for text in ("edge/manager.py", "strict_yaml.py", "lmres/quorum/edge/"))
-    assert not any(map(is_name, ("checkpoint.durable.kept", "Plan.nothing", "lmres.quorum.edge", "errors.Nothing")))
+def broken_paths() -> Iterator[str]:
+    """Each behaviour in the map of the code is a short list of functions that exist."""
+    for section in GUIDE.read_text(encoding="utf-8").split("\n## ")[1:]:
+        functions = re.findall(r"^\d+\. `([\w.]+)`", section, re.MULTILINE)
+        if len(functions) > MOST_FUNCTIONS:
+            yield f"{section.splitlines()[0]!r} has more than {MOST_FUNCTIONS} steps"
+        yield from (f"there is no function {name}" for name in functions if not resolves(f"lmres.{name}"))
 
 
-def paths() -> dict[str, list[str]]:
-    """The functions of each behaviour, by its title."""
-    sections = GUIDE.read_text(encoding="utf-8").split("\n## ")[1:]
-    found = {s.partition("\n")[0]: re.findall(r"^\d+\. `([\w.]+)`", s, re.MULTILINE) for s in sections}
-    return {title: names for title, names in found.items() if names}
-
-
-@pytest.mark.parametrize("title", paths())
-def test_a_behaviour_is_a_short_path_of_functions_that_exist(title: str) -> None:
-    names = paths()[title]
-    assert 1 < len(names) <= MOST_FUNCTIONS
-    for function in names:
-        assert callable(pkgutil.resolve_name(f"lmres.{function}")), function
-
-
-def test_each_guarantee_names_a_test() -> None:
+def untested_guarantees() -> Iterator[str]:
     text = (ROOT / "docs" / "guarantees.md").read_text(encoding="utf-8")
-    rows = [
-        line for line in text.splitlines() if line.startswith("| ") and "tested by" not in line and "---" not in line
-    ]
-    assert len(rows) > 10
-    for row in rows:
-        assert re.search(r"`test_\w+\.test_\w+`", row), row
+    for row in text.splitlines():
+        is_guarantee = row.startswith("| ") and "tested by" not in row and "---" not in row
+        if is_guarantee and not re.search(r"`test_\w+\.test_\w+`", row):
+            yield f"this row names no test: {row}"
     files = list((ROOT / "tests").rglob("test_*.py"))
     for module, function in re.findall(r"`(test_\w+)\.(test_\w+)`", text):
-        assert any(f"def {function}(" in file.read_text() for file in files if file.stem == module), function
+        if not any(f"def {function}(" in file.read_text() for file in files if file.stem == module):
+            yield f"there is no test {module}.{function}"

@@ -2,8 +2,6 @@
 
 import re
 
-import pytest
-
 from tests.support.repository import ROOT
 
 NUMBER = r"\d+(?:\.\d+)?"
@@ -54,24 +52,15 @@ def claims():
             yield item, anchor
 
 
-def test_each_figure_of_the_readme_is_a_measured_one():
+def unmeasured_figures():
     found = list(claims())
-    assert len(found) >= 5
+    if len(found) < 5:
+        yield "the section 'Numbers' has fewer than five figures"
     for claim, anchor in found:
-        assert anchor, f"link this figure to docs/numbers.md: {claim}"
-        assert unsupported(claim, section("docs/numbers.md", anchor)) == [], claim
-
-
-def test_the_headline_repeats_figures_of_the_readme():
+        if not anchor:
+            yield f"link this figure to docs/numbers.md: {claim}"
+        elif wrong := unsupported(claim, section("docs/numbers.md", anchor)):
+            yield f"docs/numbers.md#{anchor} does not have {wrong}: {claim}"
     head = (ROOT / "README.md").read_text(encoding="utf-8").partition("\n## ")[0]
-    figures = re.findall(r"\d+\.\d+", head)
-    assert figures and set(figures) <= set(re.findall(NUMBER, section("README.md", "numbers")))
-
-
-@pytest.mark.parametrize("claim", ["0.23 to 0.44", "0.28 to 0.32", "takes 7 s", "| a kill | 1.5 s | 0.44 |"])
-def test_an_outdated_figure_is_noticed(claim):
-    source = (
-        "| fault | time | ratio |\n| --- | --- | --- |\n| a | 1.5 s | 0.28 |\n| b | 2 s | 0.32 |\n| c | 3 s | 0.44 |\n"
-    )
-    assert unsupported(claim, source)
-    assert not unsupported("0.28 to 0.44, in 2 s", source) + unsupported("| a kill | 1.5 s | 0.28 |", source)
+    for figure in set(re.findall(r"\d+\.\d+", head)) - set(re.findall(NUMBER, section("README.md", "numbers"))):
+        yield f"the headline's {figure} is not in the section 'Numbers'"

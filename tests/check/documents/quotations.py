@@ -3,8 +3,7 @@
 import ast
 import re
 from collections.abc import Iterator
-
-import pytest
+from functools import cache
 
 from tests.support.repository import ROOT
 
@@ -20,28 +19,30 @@ def quoted_messages() -> Iterator[str]:
 
 def has_string(source: str, text: str) -> bool:
     """Return whether a string literal other than a docstring contains the text."""
-    if not all(word in source for word in text.split()):  # avoids parsing most files
-        return False
-    for parent in ast.walk(ast.parse(source)):
-        if isinstance(parent, ast.Expr):
-            continue
-        for node in ast.iter_child_nodes(parent):
-            if isinstance(node, ast.Constant) and isinstance(node.value, str) and text in node.value:
-                return True
-    return False
+    has_words = all(word in source for word in text.split())  # avoids parsing most files
+    return has_words and any(text in string for string in strings_of(source))
 
 
-@pytest.mark.slow
-def test_troubleshooting_quotes_real_messages() -> None:
+@cache
+def strings_of(source: str) -> list[str]:
+    parents = (parent for parent in ast.walk(ast.parse(source)) if not isinstance(parent, ast.Expr))
+    nodes = (node for parent in parents for node in ast.iter_child_nodes(parent))
+    return [node.value for node in nodes if isinstance(node, ast.Constant) and isinstance(node.value, str)]
+
+
+def unknown_messages() -> Iterator[str]:
     sources = [path.read_text(encoding="utf-8") for path in (ROOT / "lmres").rglob("*.py")]
     messages = list(quoted_messages())
-    assert messages
+    if not messages:
+        yield "no table has the column 'message'"
     for message in messages:
         likely_first = sorted(sources, key=lambda source: message not in source)
-        assert any(has_string(source, message) for source in likely_first), message
+        if not any(has_string(source, message) for source in likely_first):
+            yield f"lmres has no message {message!r}"
 
 
-def test_the_security_page_quotes_all_code_of_the_pth_file() -> None:
+def unquoted_startup_code() -> Iterator[str]:
     page = (ROOT / "docs" / "security.md").read_text(encoding="utf-8")
     for line in (ROOT / "lmres/adapters/bootstrap/lmres.pth").read_text(encoding="utf-8").splitlines():
-        assert line.startswith("#") or line in page
+        if not line.startswith("#") and line not in page:
+            yield f"this line of lmres.pth is not quoted: {line}"
