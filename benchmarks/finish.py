@@ -28,7 +28,7 @@ from pathlib import Path
 from typing import Any
 
 import lmres
-from benchmarks.finish_chart import chart
+from benchmarks.finish_chart import HEADLINE, chart
 from benchmarks.finish_products import Product, add_arguments, own_products, rival, versions
 from benchmarks.finish_report import LABELS, OURS, SETTINGS, tables
 from benchmarks.finish_run import run_healthy, run_with_faults
@@ -96,7 +96,9 @@ def main() -> None:
     add_arguments(parser, MEASURED)
     parser.add_argument("--runs", type=int, default=5, help="rounds with faults, including those in the file")
     parser.add_argument("--healthy", type=int, default=1, help="healthy runs of each mode of lmres")
-    parser.add_argument("--chart", type=Path, help="draw the results into this SVG file")
+    parser.add_argument(
+        "--chart", type=Path, help="draw the results into this SVG file, and three bars into NAME-short.svg"
+    )
     options = parser.parse_args()
     exit_on_signals()
     try:
@@ -107,6 +109,7 @@ def main() -> None:
         sys.exit(str(error))
     if options.chart:
         options.chart.write_text(chart(results))
+        options.chart.with_stem(f"{options.chart.stem}-short").write_text(chart(results, HEADLINE))
 
 
 if __name__ == "__main__":

@@ -7,12 +7,14 @@ legible on light and on dark pages.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from html import escape
 
 from benchmarks.finish_report import LABELS, OURS, Outcome, Results, outcomes
 from benchmarks.finish_score import BASELINE, KINDS, STEP_S, STEPS, Run, losses
 
+HEADLINE = ("lmres", "torchrun-safe", "torchft-safe")
+"""The bars of the README's picture."""
 WIDTH = 880
 BARS_LEFT = 160
 BARS_WIDTH = 520
@@ -51,11 +53,11 @@ def has_bar(name: str, outcome: Outcome) -> bool:
     return not outcome.is_cut_off and not name.endswith("-defaults")
 
 
-def row(name: str, outcome: Outcome, scale: float) -> Iterator[str]:
+def row(name: str, outcome: Outcome, scale: float, *, shows_loss: bool) -> Iterator[str]:
     """Yield a product's label, bar, range and figures, with the top of the bar at 0."""
     style = 'font-weight="bold"' if name in OURS else ""
     yield text(BARS_LEFT - 10, 16, LABELS[name], f'text-anchor="end" {style}')
-    figures = f"{outcome.total_s:.1f} s" + ("" if name == BASELINE else f" ({outcome.lost_s:.1f} s lost)")
+    figures = f"{outcome.total_s:.1f} s" + f" ({outcome.lost_s:.1f} s lost)" * shows_loss
     if not has_bar(name, outcome):
         yield text(BARS_LEFT, 16, f"unfinished after {outcome.total_s:.0f} s" if outcome.is_cut_off else figures, style)
         return
@@ -71,13 +73,15 @@ def row(name: str, outcome: Outcome, scale: float) -> Iterator[str]:
         yield text(high + 8, 29, f"{unfinished} of {len(outcome.runs)} unfinished", 'font-size="11"')
 
 
-def chart(results: Results) -> str:
-    found = dict(sorted(outcomes(results).items(), key=lambda item: item[1].lost_s))
+def chart(results: Results, only: Collection[str] = LABELS) -> str:
+    found = {name: outcome for name, outcome in outcomes(results).items() if name in only}
+    found = dict(sorted(found.items(), key=lambda item: item[1].lost_s))
     bars = [outcome for name, outcome in found.items() if has_bar(name, outcome)]
     scale = BARS_WIDTH / max(outcome.finished[-1]["total_s"] for outcome in bars)
     title = f"Time to finish {STEPS} steps with {len(KINDS)} faults"
+    defaults = "; one run at the defaults" * (len(bars) < len(found))
     method = (
-        f"Medians and ranges of {min(len(outcome.runs) for outcome in bars)} runs on CPUs; one run at the defaults. "
+        f"Medians and ranges of {min(len(outcome.runs) for outcome in bars)} runs on CPUs{defaults}. "
         f"A step sleeps {STEP_S} s in place of a GPU. lmres has no timeout set."
     )
     height = BARS_TOP + ROW_HEIGHT * len(found)
@@ -90,6 +94,6 @@ def chart(results: Results) -> str:
         *legend(),
     ]
     for index, (name, outcome) in enumerate(found.items()):
-        lines += [f'<g transform="translate(0 {BARS_TOP + ROW_HEIGHT * index})">', *row(name, outcome, scale)]
-        lines.append("</g>")
+        lines.append(f'<g transform="translate(0 {BARS_TOP + ROW_HEIGHT * index})">')
+        lines += [*row(name, outcome, scale, shows_loss=name != BASELINE and BASELINE in found), "</g>"]
     return "\n".join([*lines, "</svg>", ""])
