@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import argparse
 import re
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import fields
 from pathlib import Path
@@ -94,7 +95,7 @@ def commands(parser: argparse.ArgumentParser) -> Iterator[tuple[argparse.Argumen
                 yield from commands(action.choices[choice.dest])
 
 
-def arguments(parser: argparse.ArgumentParser, without: Iterable[str] = ()) -> str:
+def arguments(parser: argparse.ArgumentParser, without: Iterable[str] = ()) -> list[tuple[str, str]]:
     formatter, rows = argparse.HelpFormatter(parser.prog), []
     for action in parser._actions:
         if action.dest in ("help", *without) or isinstance(action, argparse._SubParsersAction):
@@ -103,7 +104,7 @@ def arguments(parser: argparse.ArgumentParser, without: Iterable[str] = ()) -> s
         value = {0: "", "?": f"[{value}]", "*": f"[{value} ...]", "+": f"{value} ..."}.get(action.nargs, value)
         name = f"{', '.join(action.option_strings)} {value}".strip()
         rows.append((f"`{name}`", formatter._expand_help(action) if action.help else ""))
-    return table("argument, meaning", rows) if rows else ""
+    return rows
 
 
 def selection() -> argparse.ArgumentParser:
@@ -112,13 +113,22 @@ def selection() -> argparse.ArgumentParser:
 
 
 def cli() -> str:
-    parts, selecting = [], [action.dest for action in selection()._actions]
+    """Describe each command. An argument that three or more commands have is described once, before them."""
+    selecting = {action.dest for action in selection()._actions}
+    described = []
     for parser, text in commands(build_parser()):
-        selects = set(selecting) <= {action.dest for action in parser._actions}
-        takes = " Takes the options that [select a run](#select-a-run)." * selects
-        without = ("json", *selecting) if selects else ("json",)
-        title = f"{'#' * len(parser.prog.split())} {parser.prog}"
-        parts.append(f"{title}\n\n{text[0].upper()}{text[1:]}.{takes}\n\n{arguments(parser, without)}")
+        selects = selecting <= {action.dest for action in parser._actions}
+        described.append((parser.prog, text, selects, arguments(parser, {"json", *(selecting if selects else ())})))
+    uses = Counter(row for *_, rows in described for row in rows)
+    shared = [row for row, count in uses.items() if count > 2]
+
+    parts = [f"## Shared arguments\n\n{table('argument, meaning', shared)}"]
+    for prog, text, selects, rows in described:
+        own = [row for row in rows if row not in shared]
+        takes = ["[a run](#select-a-run)"] * selects + [row[0] for row in rows if row in shared]
+        head = f"{'#' * len(prog.split())} {prog}\n\n{text[0].upper()}{text[1:]}."
+        head += f" Takes {', '.join(takes)}." if takes else ""
+        parts.append(f"{head}\n\n{table('argument, meaning', own) if own else ''}")
     return "\n\n".join(part.rstrip() for part in parts) + "\n"
 
 
@@ -178,7 +188,7 @@ TABLES: dict[str, Callable[[], str]] = {
     "keys": lambda: meanings("key", options.RDZV_CONF_KEYS),
     "variables": lambda: meanings("variable", options.ENV_VARIABLES),
     "variables of a worker": lambda: meanings("variable", options.WORKER_ENV_VARIABLES),
-    "selection": lambda: arguments(selection()),
+    "selection": lambda: table("argument, meaning", arguments(selection())),
     "commands": cli,
     "common fields": lambda: meanings("field", event_table.COMMON_FIELDS),
     "events of agents": lambda: events(event_table.AGENT_EVENTS),

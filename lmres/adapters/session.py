@@ -39,8 +39,8 @@ class Session:
 
         After ``restore``, it is also 0 if the program's own checkpoint has been preferred to the snapshot.
 
-        A program that calls ``restore`` starts its loop at the step which that method returns. Any other program may
-        start at this one, or lmres advances the loop to it.
+        A program that calls ``restore`` starts its loop at the step which that method returns. In any other program,
+        lmres advances the loop to this step, unless the program starts there itself.
         """
         return int(os.environ.get("LMRES_RESUME_STEP", "0"))
 

@@ -18,7 +18,7 @@ _SHUTDOWN_SIGNALS = {signal.SIGINT, signal.SIGTERM}
 _TIMING_OPTIONS = (
     ("join_timeout_ms", 0, 60_000, "how long the quorum waits for a replica that is alive but has not joined yet"),
     ("quorum_tick_ms", 1, 100, "interval between attempts to form a quorum requested through LighthouseClient"),
-    ("heartbeat_timeout_ms", 1, 5000, "silence after which a replica is removed; a Manager may use a shorter time"),
+    ("heartbeat_timeout_ms", 1, 5000, "silence after which a replica is removed, unless its Manager has a shorter one"),
 )
 
 

@@ -43,7 +43,7 @@ def configure(parser: argparse.ArgumentParser) -> None:
         "--logs", metavar="DIR", help="new folder for the logs, and for what a run writes (default: a temporary one)"
     )
     parser.add_argument(
-        "--ignore", metavar="PATTERN", action="append", help="do not compare the files that match; may be repeated"
+        "--ignore", metavar="PATTERN", action="append", help="do not compare the files that match; repeatable"
     )
     add_worker_options(parser)
     requests.configure(parser)

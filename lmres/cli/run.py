@@ -68,7 +68,7 @@ def add_worker_options(parser: argparse.ArgumentParser) -> None:
         "--nproc_per_node",
         metavar="P",
         type=_parse_nproc_per_node,
-        help="run COMMAND as a worker, P times on each host; P may also be gpu, cpu or auto",
+        help="run COMMAND as a worker, P times on each host; P is a number, gpu, cpu or auto",
     )
     worker_options.add_argument(
         "--alone", action="store_true", help="run COMMAND as the only worker, without RANK in its environment"

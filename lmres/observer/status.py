@@ -225,7 +225,7 @@ class RunStatus:
         cost_parts: That fraction by source: ``steps``, ``captures``, ``copies``, ``replays`` and ``beside``.
         waiting_share: The fraction of the time that captures and replays block a rank (maximum over all nodes).
         startup_cost_s: The seconds that protection has cost only once, in the first steps of the current workers
-            (maximum over all ranks). It is not part of ``cost_share``, and may grow until that is known.
+            (maximum over all ranks). It is not part of ``cost_share``, and is final once that is known.
         restorable_step: The newest safe step in memory or, once the run is over, the newest step in a checkpoint.
         durable_step: The newest step in a complete checkpoint.
         stalled_s: For how long no node has ended a step, if that is unusually long.

@@ -78,7 +78,7 @@ _PLAN_FIELDS = {
     "rehearsal": "whether the plan is a rehearsal",
     "rollback": "whether the operator requested a rollback; `action` is then `restart`",
     "code_version": "the number of the code version that the workers run",
-    "update": "whether the plan starts the trial of that version; `action` is then usually `restart`",
+    "update": "whether the plan starts the trial of that version",
     "changed": "for an update, the files that differ from the previous version",
     "rejected_version": "the code version that the plan rolls back, if any",
     "skipped": "the first and last step of each range whose optimizer updates are skipped",
@@ -204,7 +204,7 @@ RECOVERY_EVENTS = {
         "a worker completed its first optimizer step of this generation", {"rank": "", "step": ""}
     ),
     "recovery_completed": EventDescription(
-        "a recovery ended on this node, normally because all its workers completed a step",
+        "this node's workers completed their first step after a recovery, or the agent stopped waiting for one",
         _RECOVERY_FIELDS,
     ),
     "resume_degraded": EventDescription(
@@ -234,7 +234,7 @@ RECOVERY_EVENTS = {
             "version": "",
             "step": "the last step of the previous version",
             "changed": "the changed files",
-            "applied": "the changed settings that took effect; empty with new arguments, which may hold secrets",
+            "applied": "the changed settings that took effect; empty with new arguments, to keep their secrets",
             "overridden": "the changed settings that a checkpoint or the restored state replaced; also empty with new"
             " arguments",
             "not_restored": "the parts of the state that were left out or reset; also empty with new arguments",

@@ -66,13 +66,13 @@ RDZV_CONF_KEYS: Final = {
     "failure_domain": "the unit that fails together, such as a rack (default: the node); snapshot copies are placed in"
     " different domains if possible",
     "state_dir": "directory for events, logs and sockets (default: under `$XDG_RUNTIME_DIR` or the temp directory)",
-    "secret_file": "file with a secret shared by all agents (mode 0600; may be group-readable on a read-only mount), or"
+    "secret_file": "file with a secret shared by all agents (mode 0600, or 0640 on a read-only mount), or"
     " `none` to run without a secret (default: an automatic secret)",
     "ports": "port range, such as `29400-29440`, for this agent, its vault and rank 0's store (default: any port)",
     "store_type": describe_types(),
     "is_host": "whether this agent hosts the store (default: an agent on the endpoint's host). With etcd,"
     " only `false` has an effect: this host runs no etcd member",
-    "hold_back_store_host": "whether the host of the `tcp` store is the first to become a standby (normally `true`,"
+    "hold_back_store_host": "whether the host of the `tcp` store is the first to become a standby (default: `true`,"
     " unless it has a `--node-rank`)",
     "timeout": "how long an agent waits for the store to start (torchrun sets 900 s)",
     "read_timeout": "how long an agent that cannot train waits for a lost store (60 s more than `join_timeout`)",

@@ -27,8 +27,8 @@ OPTIONAL = {
     "group_timeouts": "A long pause can count as a hang, although the program's own timeout allows it.",
     "leftovers": "A setup that fails on a lock or a working file of a killed worker can end the run.",
     "lightning_loggers": "After a restart, Lightning's loggers can start a new version folder, or a new CSV file.",
-    "peer_errors": "When a rank dies, the other ranks get an exception, which the program may handle.",
-    "pinned_tracebacks": "Tracebacks show the lines on disk, which may differ from those that run.",
+    "peer_errors": "When a rank dies, the other ranks get an exception.",
+    "pinned_tracebacks": "After an edit, tracebacks show the lines on disk instead of those that run.",
     "precompiled_headers": "A standby's first compiled step on the CPU can take some seconds longer.",
     "repeated_file_ops": "Creating or removing a path again, or removing one from a lost host, can fail.",
     "signal_deferral": "Signal handlers are not wrapped, so a signal to all processes can lose the steps since the"

@@ -17,7 +17,7 @@ adapters. See ``examples/own_adapter`` for the adapter of a small trainer. Most 
 using these tools:
 
 - ``self.after_import(engine, "module", patch)`` calls ``patch(module)`` before the program can use the module. Never
-  import the framework directly, because the program may not have imported it yet, or may be about to.
+  import the framework directly, because that would change the order of the program's imports.
 - ``self.keep(engine, "name", object)`` captures and restores state that lmres cannot find, such as memory owned by a C
   library. ``object`` must have ``state_dict`` and ``load_state_dict``. Call this before the first training forward
   pass, with the same names in every run.
@@ -137,7 +137,7 @@ class Framework:
     # -- steps ---------------------------------------------------------------------------------------------------------
 
     def install(self, engine: Engine, forwards: Forwards) -> None:
-        """Install the adapter's patches. Called when torch is imported, so the framework may not be imported yet."""
+        """Install the adapter's patches. Called when torch is imported, so patch through ``after_import``."""
 
     def after_import(
         self,
@@ -241,7 +241,7 @@ class Framework:
     # -- replay --------------------------------------------------------------------------------------------------------
 
     def inner(self, root: Module) -> Module:
-        """Return the program's model inside a root module, which may be a wrapper."""
+        """Return the program's model inside a wrapper, or else the root module itself."""
         return root
 
     def replay_layers(self, root: Module) -> Iterable[Module]:
