@@ -42,6 +42,8 @@ class ResumeSettings:
     """The number of steps between two checkpoints."""
     run_folder: str = ""
     """The run's folder in the checkpoint directory, or in the state from which this job continues."""
+    launch_folder: str = ""
+    """The agent's working directory."""
     run_s: float = 0.0
     """The duration of the run before this worker started."""
     run_failures: int = 0
@@ -130,6 +132,11 @@ class ResumeSettings:
     """Whether the previous worker ran a code version that has been rolled back."""
     repeats_rejected_steps: bool = False
     """Whether a user checkpoint from ``resume_step`` on may come from steps or code that were rolled back."""
+
+    @property
+    def run_key(self) -> str:
+        """Tells this run from the user's other runs with the same id, which keep their state or start elsewhere."""
+        return f"{self.run_id} {self.run_folder or self.launch_folder}"
 
     @property
     def detection_enabled(self) -> bool:

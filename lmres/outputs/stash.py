@@ -36,7 +36,7 @@ class Stash:
     """The stash of one rank.
 
     Args:
-        run: Identifies the run.
+        run: Identifies the run among all of this user's, because they can share a place.
         rank: The rank's number.
         start_folder: The folder in which the worker was started. A file below it stays below it.
     """

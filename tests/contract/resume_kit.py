@@ -457,6 +457,7 @@ def _attach(job: dict[str, Any], rank: int) -> Any:
     settings = ResumeSettings(
         vault="",
         run_id="",
+        launch_folder=str(job["images"]),
         generation=2 if resumes else 1,
         resume=job["resume"],
         resume_step=job["step"] if resumes else 0,

@@ -83,7 +83,7 @@ class OutputKeeper(StepListener):
         self._state_dir = os.environ.get("LMRES_STATE_DIR", "")
         self._rank = int(os.environ.get("RANK", "0"))
         self._start_folder = os.path.realpath("/proc/self/cwd")
-        self._stash = Stash(settings.run_id, self._rank, self._start_folder)
+        self._stash = Stash(settings.run_key, self._rank, self._start_folder)
         note = Path(self._state_dir, f"appends-{self._rank}") if self._state_dir else None
         self._appends = Appends(note, lambda path: self._peer_entry(path) is not None)
         self._renames = Renames(note and note.with_name(f"renames-{self._rank}"))

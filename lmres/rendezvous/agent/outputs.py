@@ -57,7 +57,7 @@ class OutputGuard:
         if CHECKPOINT_VARIABLE not in env:
             return
         settings = ResumeSettings.decode(env[CHECKPOINT_VARIABLE])
-        self._run = settings.run_id
+        self._run = settings.run_key
         is_unobserved = is_wrapped or not Path(command[0]).name.startswith("python")
 
         def prepare() -> None:

@@ -10,6 +10,7 @@ the workers reconnect to it, and the other nodes read its port from the store (`
 import contextlib
 import functools
 import logging
+import os
 import queue
 import shutil
 import threading
@@ -820,6 +821,7 @@ def worker_settings(
         files_s=durable.interval_s if durable.directory else None,
         files_steps=durable.interval_steps if durable.directory else None,
         run_folder=str(folder or ""),
+        launch_folder=os.path.realpath("/proc/self/cwd"),
         run_s=plan.run_ms / 1000,
         run_failures=plan.run_failures or 0,
         failure_ages_s=failure_ages_s,

@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 import torch
 
+from tests.e2e.kit.cluster import wait_until
 from tests.e2e.kit.frameworks import PYTHON
 from tests.e2e.kit.prefixed import WAIT_S, Shell
 from tests.e2e.kit.running import PROGRAMS
@@ -69,6 +70,24 @@ def clean_result(tmp_path: Path, **env: str) -> list[str]:
 def rows(path: Path) -> list[tuple[str]]:
     with contextlib.closing(sqlite3.connect(path)) as database:
         return database.execute("select distinct name from results").fetchall()
+
+
+def test_two_runs_with_one_id_keep_their_outputs_apart(shell):
+    """The jobs of a sweep are started in one shared folder, and repeat their setups at the same time."""
+    jobs = {}
+    for name in ("a", "b"):
+        (case := shell.folder / f"case-{name}").mkdir()
+        env = {"SETUP": CLEARS.replace("out", name), "EPOCH": SAVES.replace("out", name)}
+        env |= dict.fromkeys(("FINAL_DIR", "XDG_RUNTIME_DIR"), str(case))  # as on a host of its own
+        line = command(shell, f"--id sweep --checkpoints files-{name}").replace("torchrun", "torchrun --standalone")
+        jobs[name] = shell.start(line, **HELD, **env)
+    wait_until("both repeated setups", lambda: shell.log.count("in the repeated setup") == 2, WAIT_S)
+    for name, job in jobs.items():
+        (shell.folder / f"case-{name}" / "go").touch()
+        assert job.wait(WAIT_S) == 0
+        assert names(shell.folder / name) == MODELS, shell.log
+        assert name == "b" or not names(shell.folder / "b"), "the first job has not touched the second one's files"
+    assert "cannot put back" not in shell.log
 
 
 @pytest.mark.parametrize("runs", ["pass", "os.system('true')"], ids=["alone", "after a command"])
