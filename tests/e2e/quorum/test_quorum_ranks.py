@@ -53,7 +53,7 @@ def test_all_agents_fail_if_a_rank_has_fewer_batches_and_no_join(tmp_path: Path)
 CLEARS = """
 import os, runpy, sys
 if os.environ["RANK"] == "0":
-    os.system(f"cd {sys.argv[2]}; rm -rf models; mkdir models")
+    os.system(f"cd {sys.argv[2]}; rm -f *.pt")
 sys.argv.pop(0)
 runpy.run_path(sys.argv[0], run_name="__main__")
 """
@@ -61,12 +61,12 @@ runpy.run_path(sys.argv[0], run_name="__main__")
 
 def test_a_restarted_replica_gets_the_outputs_that_its_setup_deletes(tmp_path: Path) -> None:
     (tmp_path / "clears.py").write_text(CLEARS)
-    model = tmp_path / "notes" / "models" / "1.pt"
+    notes = tmp_path / "notes"
     with training(tmp_path, *"ab", program="quorum_best.py", launcher=(str(tmp_path / "clears.py"),)) as run:
         first = run.pid(0)
-        model.write_text("weights")
+        evaluate(run, notes, 5)
         os.kill(first, signal.SIGKILL)
         run.wait_back(0, first)
-        assert model.read_text() == "weights"
+        assert torch.load(notes / "best.pt")["result"] == 5
         run.end()
     assert not list(tmp_path.rglob(".lmres-stash*"))
