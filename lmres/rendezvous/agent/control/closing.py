@@ -26,7 +26,15 @@ AT_EXIT = "exit"
 
 
 class AgentCloser:
-    """Shuts an agent down. Runs in torch's main thread."""
+    """Shuts an agent down. Runs in torch's main thread.
+
+    Args:
+        parts: The agent's components.
+        rescue: Saves the state without a plan.
+        notices: Knows whether the agent must leave.
+        silence: Has the timeouts in force, and sends the guardian's heartbeats.
+        outages: Has the link to the other hosts.
+    """
 
     def __init__(
         self,

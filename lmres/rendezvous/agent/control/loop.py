@@ -62,7 +62,8 @@ class ControlLoop:
     """
 
     def __init__(self, build: Callable[..., Components]) -> None:
-        self._parts = parts = build(on_error=self.fail)
+        parts = build(on_error=self.fail)
+        self._parts = parts
         self.context = parts.context
         self.workers = parts.workers
         self.pending_exit = parts.pending_exit

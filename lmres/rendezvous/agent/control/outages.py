@@ -22,7 +22,14 @@ CUT_OFF_PROBE_MS = 1_500
 
 
 class OutageHandler:
-    """Reacts to an outage of the store. Runs in the control thread, unless a method says otherwise."""
+    """Reacts to an outage of the store. Runs in the control thread, unless a method says otherwise.
+
+    Args:
+        parts: The agent's components.
+        rescue: Saves the state without a plan.
+        notices: Knows whether the agent must leave.
+        silence: Has the timeouts in force, and sends the guardian's heartbeats.
+    """
 
     def __init__(self, parts: Components, rescue: StateRescue, notices: NoticeHandler, silence: SilenceGuard) -> None:
         self._parts = parts

@@ -27,6 +27,14 @@ class StateRescue:
         """Whether the run may have decided without this host since it last had a slot."""
 
     def save(self, plan: Plan | None, *, may_use_fallbacks: bool, cause: str, finished_step: int | None = None) -> None:
+        """Write the vault's newest snapshots that are not suspect to files.
+
+        Args:
+            plan: The plan under which they were taken. Nothing is written without one.
+            may_use_fallbacks: Whether to write elsewhere if the checkpoint directory is missing or fails.
+            cause: Why they are written, for the log.
+            finished_step: The last step, if the training has finished.
+        """
         if self._vault is None or plan is None:
             return
         self._detectors.process_corruption_events()
