@@ -120,6 +120,7 @@ class SignalDeferrer:
         self._is_delivering = False
         self._has_handled_stop = False
         self._has_main_responded = False
+        self._open_at_stop: list[set[str]] = []
         self._wakeup_read_fd, self._wakeup_write_fd = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
         self._wakeup_lock = threading.RLock()
 
@@ -304,6 +305,8 @@ class SignalDeferrer:
                 os.kill(os.getpid(), number)
         elif self._is_stopped or self._program is None:
             self._has_handled_stop = self._is_stopped
+            if self._has_handled_stop:
+                self._files_open_at_stop()  # before the program can react, which it may do sooner than the monitor
             action(number, frame)
         else:
             self._program.run_handler(lambda: action(number, frame), frame)
@@ -376,13 +379,18 @@ class SignalDeferrer:
                 self._is_delivery_requested = True
                 signal.pthread_kill(threading.main_thread().ident or 0, _DELIVERY_SIGNAL)
 
+    def _files_open_at_stop(self) -> set[str]:
+        """Return the files that were open for writing when the first thread asked."""
+        self._open_at_stop.append(set(files_open_for_writing(os.getpid())))
+        return self._open_at_stop[0]
+
     def _exit_when_blocked(self) -> None:
         """Terminate the process once native code blocks its main thread, unless the program has begun to save.
 
         A collective blocks in many forms, such as a backward pass or a read from the GPU, so the thread is probed.
         """
         saved_ns = self._read_page(LAST_SAVE_TIME_OFFSET)
-        open_files = set(files_open_for_writing(os.getpid()))
+        open_files = self._files_open_at_stop()
         while _getsignal(_DELIVERY_SIGNAL) == self._on_delivery_signal:  # unless the program uses that signal
             self._has_main_responded = False
             signal.pthread_kill(threading.main_thread().ident or 0, _DELIVERY_SIGNAL)
