@@ -6,7 +6,6 @@ import pkgutil
 import re
 import sys
 import textwrap
-from collections.abc import Iterator
 
 WIDTH = 100
 _SECTION = re.compile(r"^(Args|Attributes|Returns|Yields|Raises|Example):\n((?:(?: {4}.*)?\n)+)", re.MULTILINE)
@@ -33,11 +32,10 @@ def introduce(path: str) -> str:
     return _joined([_heading(path), _markdown(inspect.getdoc(module))])
 
 
-def summaries(path: str) -> Iterator[tuple[str, str]]:
-    """Yield the name of each documented method of a class, and the first line of its docstring."""
+def members(path: str) -> tuple[str, ...]:
+    """Return the names of the documented methods of a class."""
     (definition,) = ast.parse(inspect.getsource(pkgutil.resolve_name(path))).body
-    for method in _documented_methods(definition):
-        yield f"`{method.name}`", _docstring(method).partition("\n")[0]
+    return tuple(method.name for method in _documented_methods(definition))
 
 
 def attributes(record: type) -> dict[str, str]:

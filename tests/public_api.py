@@ -23,7 +23,7 @@ class ApiSection:
         title: The heading.
         intro: The Markdown text below the heading.
         documented: The names that the page shows with their docstrings.
-        summarized: The classes that the page shows with their module's docstring, and a line for each method.
+        summarized: The classes that the page shows with their module's docstring, and the names of their methods.
         listed: The names that the page only lists in a table.
     """
 
@@ -51,7 +51,7 @@ SECTIONS = (
     ),
     ApiSection(
         title="An adapter for your own trainer",
-        intro="Import `Framework` from `lmres.adapters.frameworks.interface`. `help(Framework)` shows the signatures.",
+        intro="Import `Framework` from `lmres.adapters.frameworks.interface`. `help(Framework)` describes its members.",
         summarized={"lmres.adapters.spi.framework": "Framework"},
         listed={
             "lmres.adapters.any_source": "any_source",

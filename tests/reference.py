@@ -74,6 +74,9 @@ def events(group: Mapping[str, event_table.EventDescription]) -> str:
     def named(name: str) -> str:
         if name in OWN_TABLES:
             return f"[below](#{OWN_TABLES[name]})"
+        first = next(other for other, event in group.items() if event.fields == group[name].fields)
+        if first != name and len(group[name].fields) > 2:
+            return f"as for `{first}`"
         return ", ".join(f"`{field}` ({text})" if text else f"`{field}`" for field, text in group[name].fields.items())
 
     return table("event, when, fields", ((f"`{name}`", event.when, named(name)) for name, event in group.items()))
@@ -81,7 +84,8 @@ def events(group: Mapping[str, event_table.EventDescription]) -> str:
 
 def metrics() -> str:
     def labels(given: Mapping[str, Sequence[str]]) -> str:
-        return "; ".join(f"`{name}`: {', '.join(values)}" for name, values in given.items())
+        linked = {**given, "failure_class": ["as in [events](events.md#a-fault)"]}
+        return "; ".join(f"`{name}`: {', '.join(linked[name])}" for name in given)
 
     return table("metric, meaning, labels", ((f"`{m.name}`", m.help, labels(m.labels)) for m in METRICS))
 
@@ -132,16 +136,6 @@ def cli() -> str:
     return "\n\n".join(part.rstrip() for part in parts) + "\n"
 
 
-def exits_of_commands() -> Iterator[tuple[str, str]]:
-    for parser, text in commands(build_parser()):
-        helps = {parser.prog: text} | {
-            f"{parser.prog} {a.option_strings[0]}": a.help for a in parser._actions if a.option_strings
-        }
-        for name, help_text in helps.items():
-            if re.search(r"exit \d", help_text or ""):
-                yield f"`{name}`", help_text
-
-
 def patched_packages() -> str:
     packages = sorted({target.partition(".")[0] for row in TABLE for target in row.targets}, key=str.lower)
     return f"{shown(tuple(packages))}\n"
@@ -173,7 +167,7 @@ def api() -> str:
         for path in public_api.import_paths(section.documented):
             blocks.append(docstrings.describe(path))
         for path in public_api.import_paths(section.summarized):
-            blocks += [docstrings.introduce(path), table("member, purpose", docstrings.summaries(path)).rstrip()]
+            blocks += [docstrings.introduce(path), f"Its members are {shown(docstrings.members(path))}."]
         if (section.documented or section.summarized) and section.listed:
             blocks.append("### Related names")
         if section.listed:
@@ -215,7 +209,6 @@ TABLES: dict[str, Callable[[], str]] = {
     "exits of agents": lambda: table(
         "code, meaning, what to do", ((str(int(code)), *texts) for code, texts in AGENT_EXITS.items())
     ),
-    "exits of commands": lambda: table("command, what it does", exits_of_commands()),
 }
 
 
