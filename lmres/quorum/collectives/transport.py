@@ -87,6 +87,7 @@ class _TensorPickler(pickle.Pickler):
         self.layouts: list[_TensorLayout] = []
         self.size = 0
         self._index_by_id: dict[int, int] = {}
+        self._alive: list[object] = []  # a tensor that __getstate__ creates would otherwise leave its id to the next
 
     def persistent_id(self, obj: object) -> int | None:
         if isinstance(obj, ConcatenatedTensors):
@@ -102,6 +103,7 @@ class _TensorPickler(pickle.Pickler):
 
         if id(obj) not in self._index_by_id:
             self._index_by_id[id(obj)] = len(self.layouts)
+            self._alive.append(obj)
             self.layouts.append((self.size, shape, dtype))
             for tensor in tensors:
                 data = tensor.detach()

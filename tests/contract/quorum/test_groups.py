@@ -134,6 +134,30 @@ def test_objects_with_tensors_are_sent() -> None:
     assert (received["step"], received["name"]) == (7, ("a", None))
 
 
+class Counter:
+    """Its state is a new tensor each time, like that of a random generator."""
+
+    def __init__(self, count):
+        self.count = count
+
+    def __getstate__(self):
+        return torch.full((3,), self.count)
+
+    def __setstate__(self, state):
+        self.count = int(state[0])
+
+
+def test_tensors_that_exist_only_while_they_are_pickled_stay_distinct() -> None:
+    def work(group: GlooGroup) -> Any:
+        return (
+            transport.send(group, 1, list(map(Counter, range(20)))) if group.rank == 0 else transport.receive(group, 0)
+        )
+
+    with torch.serialization.safe_globals([Counter]):
+        received = on_all(2, work)[1]
+    assert [each.count for each in received] == list(range(20))
+
+
 def test_an_object_that_would_run_code_is_refused(tmp_path: Path) -> None:
     class Hostile:
         def __reduce__(self) -> Any:
