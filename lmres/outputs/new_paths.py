@@ -21,6 +21,7 @@ from lmres.outputs.stash import walk
 from lmres.system.atomic_files import OWN_PREFIX
 
 CHUNK_BYTES = 1 << 24
+_LOCK_NAME = re.compile(r"[/._-]lock$")
 
 
 def pair_folders(earlier: Iterable[str], created: Iterable[str], used: Iterable[str]) -> dict[str, str]:
@@ -60,7 +61,7 @@ def fill(
     for source, entry in _sources(files, old, rules):
         target = new + source[len(old) :]
         is_taken = os.path.lexists(target) and not (target in rules.written or target in held)
-        if is_taken or target.endswith("lock"):
+        if is_taken or _LOCK_NAME.search(target):
             continue
         draft = os.path.join(os.path.dirname(target), OWN_PREFIX + os.urandom(8).hex())
         try:

@@ -82,7 +82,7 @@ FEATURES = {
         */autoresume/frames */autoresume/sandbox */autoresume/setup_changes */adapters/time_limits
         */autoresume/variables */adapters/verification */adapters/compatibility */autoresume/untraced_setup
         */autoresume/unfinished_saves */autoresume/transactions */autoresume/saved_state */autoresume/large_state
-        */autoresume/packing
+        */autoresume/packing */autoresume/new_paths
         */adapters/scheduler_settings */autoresume/leftovers */autoresume/new_host */adapters/declared */fallback
         */autoresume/attempts */autoresume/passive_ranks */autoresume/library_objects */autoresume/moved_data
         generated/*""",
