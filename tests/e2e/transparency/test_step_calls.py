@@ -9,7 +9,8 @@ from tests.device.kit import ON_DEVICE
 from tests.e2e.kit.cluster import cluster
 
 PROGRAM = str(Path(__file__).parents[1] / "programs" / "state" / "counts_calls.py")
-MAX_CALLS = 60
+MAX_CALLS = {"cpu": 60, "cuda": 75}
+"""On a GPU, a step also records events, reads its results without waiting, and is timed by the device's clock."""
 
 
 @pytest.mark.parametrize(("device", "events"), [("cpu", 0), ("cuda", 7)])
@@ -23,6 +24,6 @@ def test_a_quiet_step_costs_the_same_whatever_its_size(tmp_path: Path, device: s
 
     assert len(counts) == 2
     for small, large in counts:
-        assert 0 < small[0] <= MAX_CALLS, counts
-        assert 0 < large[0] <= MAX_CALLS, counts
+        assert 0 < small[0] <= MAX_CALLS[device], counts
+        assert 0 < large[0] <= MAX_CALLS[device], counts
         assert small[1] == large[1] == events
