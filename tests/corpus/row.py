@@ -36,6 +36,7 @@ class Row:
     ``hangs_on_device``: why the program never ends on the simulated GPU, even without lmres.
     ``offloads``: on the simulated GPU, it keeps parameters on the host by design.
     ``refuses_leftovers``: its restarted setup fails once, on what the killed worker has left.
+    ``needs_more_repeats``: under an agent only one step is repeated, which is too few to prove the level ``exact``.
     ``reason``: why its difference cannot bias the training, or why no warning can precede its fallback.
     """
 
@@ -62,6 +63,7 @@ class Row:
     hangs_on_device: str = ""
     offloads: bool = False
     refuses_leftovers: bool = False
+    needs_more_repeats: bool = False
     reason: str = ""
 
     @property

@@ -253,7 +253,8 @@ AFTER_EVALUATION = {"edge": 10, "first": (11, 8)}
 NATIVE = [
     *own("native", "native.py", "--mode ddp, --mode ddp --workers 2, --mode fsdp2", ranks=2, edge=16),
     *own("native", "native.py", "--mode hsdp --epochs 5", ranks=4, edge=12),
-    *own("native", "native_ema.py", ", --perm global, --scale 1e36 --factor 1000", ranks=2, edge=24),
+    *own("native", "native_ema.py", ", --perm global", ranks=2, edge=24),
+    *own("native", "native_ema.py", "--scale 1e36 --factor 1000", ranks=2, edge=24, needs_more_repeats=True),
     *own("native", "fsdp1.py", """FULL_SHARD+prefetch FULL_SHARD+orig+bf16+no_sync+frozen,
         SHARD_GRAD_OP+orig+graph+zeros SHARD_GRAD_OP+inside+recompute+bf16+late, NO_SHARD+bf16 NO_SHARD+orig""",
         ranks=2, env=WITHOUT_NOISE, **AFTER_EVALUATION),
@@ -340,7 +341,7 @@ LIBRARIES = [
     *library("speechbrain_brain.py", ", --checkpoints", "speechbrain", save=17, varies=["*/CKPT.yaml"]),
     *library("timm_loop.py", "", "timm", save=17),
     *library("rich_bars.py", "", "rich.progress", edge=12),
-    *library("trl_trainer.py", "sft, dpo", *TRL, save=21),
+    *library("trl_trainer.py", "sft, dpo", *TRL, save=21, varies=["*/README.md"]),  # its tags come from a set
 ]
 
 
@@ -353,19 +354,34 @@ def trainer(program: str, variants: str, *imports: str, **columns: Any) -> list[
 
 # The second file names the checkpoint that the newest start has loaded.
 (OPEN_CLIP,) = trainer("open_clip_main.py", "csv", "open_clip_train.data", varies=["*/out.log", "*/params.txt"])
+IN_COMPOSER = ["*.pt:*_to_timestamp", "*.pt:*_wct", "*.pt:*.train_pbar"]
+"""Its checkpoints have clock times, and the caption of the progress bar, of which only the count is restored."""
 TRAINERS = [
     *trainer("mosaic_loop.py", "0, 2", "streaming"),
     *trainer("mosaic_passes.py", "0 dropped, 2 dropped, 0 kept, 2 kept, 0 ahead, 2 ahead", "streaming", kills=()),
-    *trainer("composer_trainer.py", "", "streaming", "composer", save=16),
-    *trainer("composer_trainer.py", "evaluates", "streaming", "composer", kills=()),
+    *trainer("composer_trainer.py", "", "streaming", "composer", save=16, varies=IN_COMPOSER),
+    *trainer("composer_trainer.py", "evaluates", "streaming", "composer", kills=(), varies=IN_COMPOSER),
     *trainer("torchtune_lora.py", "", "torchtune.training", "torchtune.datasets", varies=["cache/*", "out/logs/*"]),
-    *trainer("litgpt_pretrain.py", "", "litgpt.pretrain", "litdata", save=16, varies=["*/index.json", "*.csv"]),
+    *trainer(
+        "litgpt_pretrain.py",
+        "",
+        "litgpt.pretrain",
+        "litdata",
+        save=16,
+        varies=["*/index.json", "*.csv"],
+        needs_more_repeats=True,
+    ),
     *trainer("webdataset_loop.py", "0, 2", "webdataset"),
     *trainer("olmo_trainer.py", "", "olmo_core.train.train_module", save=16, varies=["*/.metadata"]),
     OPEN_CLIP,
     replace(OPEN_CLIP, command="open_clip_main.py webdataset", **BY_CLOCK),
 ]
 
+
+def under_agents(row: Row) -> Row:
+    return replace(row, way="agents", expected="bitwise" if row.needs_more_repeats else row.expected)
+
+
 FORKED = [*SMALL, *FAILING, *EFFECTS, *BUILT, *FORMS, *NATIVE, *FRAMEWORKS, *LIBRARIES, *TRAINERS]
-ROWS = [*FORKED, *(replace(row, way="agents") for row in FORKED if row.kills), *OPTUNA]
+ROWS = [*FORKED, *(under_agents(row) for row in FORKED if row.kills), *OPTUNA]
 assert len({row.name for row in ROWS}) == len(ROWS), "two rows have the same name"
