@@ -42,7 +42,7 @@ def train(program: Program, last: int) -> None:
     """Train, and wait for the files of each step."""
     for step in range(program.session.step + 1, last + 1):
         program.train(step)
-        program.session._tracing.stop()  # this loop is not the program's
+        program.session._follower._tracing.stop()  # this loop is not the program's
         program.session._files.wait()
 
 

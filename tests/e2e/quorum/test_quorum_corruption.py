@@ -29,8 +29,7 @@ def end_equal(run: Run, ranks: int, shards: int = 1) -> None:
 
 def test_one_of_three_replicas_is_named_and_healed_while_the_others_go_on(tmp_path: Path) -> None:
     with training(tmp_path, *"abc", nnodes="3:4", program=PROGRAM, policy=FIXED, max_restarts=5) as run:
-        first = run.pid(1)
-        for fault, rank in (("parameter", 0), ("moment", 2), ("layer", 0)):
+        for fault, rank in (("parameter", 0), ("moment", 2), ("layer", 1)):  # a second fault would exclude the node
             victim = run.pid(rank)
             (tmp_path / "notes" / f"{fault} {rank}").touch()
             run.wait_back(rank, victim)
@@ -40,7 +39,7 @@ def test_one_of_three_replicas_is_named_and_healed_while_the_others_go_on(tmp_pa
             assert ("the output of" in newest["detail"]) == (fault == "layer")
         end_equal(run, 3)
         assert len(findings(run)) == 3
-        assert {note["pid"] for note in run.notes(1)} == {first}
+        assert [len({note["pid"] for note in run.notes(rank)}) for rank in range(3)] == [2, 2, 2]
 
 
 def test_a_standby_replaces_the_node_of_a_wrong_shard_with_the_default_policy(tmp_path: Path) -> None:
