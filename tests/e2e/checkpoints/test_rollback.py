@@ -105,7 +105,8 @@ def test_nan_on_all_ranks_is_undone_from_memory(tmp_path: Path) -> None:
         kept = json.loads(lmres(run.cluster, "checkpoints", "list", "--json"))["steps"][0]
         assert kept["places"] == ["memory"] and kept["step"] < SPIKE_AT and "lmres rollback" in a.log
         result = json.loads(lmres(run.cluster, "rollback", str(kept["step"]), "--json"))
-        assert (result["level"], result["set_aside_step"]) == ("exact", None)
+        level = "exact" if kept["step"] < SPIKE_AT - 1 else "state"  # the step with the NaN is not compared
+        assert (result["level"], result["set_aside_step"]) == (level, None)
         run.assert_bitwise()
 
 

@@ -19,7 +19,8 @@ SUSPEND_S = float(os.environ.get("SUSPEND_S", "15"))
 
 @pytest.mark.parametrize("stopped", ["all", "all but the store", "workers"])
 def test_a_suspended_job_goes_on_without_a_plan(tmp_path: Path, stopped: str) -> None:
-    with training(tmp_path, "a", "b", nproc=2) as run:
+    policy = "detection: {hang_timeout_s: 60}\n" * (stopped == "workers")  # else running agents restart them early
+    with training(tmp_path, "a", "b", nproc=2, policy=policy) as run:
         pids = [run.pid(rank) for rank in range(4)]
         before = {name: len(run.agents.all_events(name)) for name in ("plan_committed", "fault_detected")}
         agents = [psutil.Process(node.process.pid) for node in run.agents.nodes.values()]
