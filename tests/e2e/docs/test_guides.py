@@ -123,7 +123,7 @@ def follow(guide: str, home: Path, python: Path, changes: Mapping[str, str]) -> 
         reader.paste()
         reader.wait_for("checkpoint_captured")
         safe = reader.wait_restorable(3)
-        assert "RESTORABLE" in reader.paste()
+        assert "is in memory" in reader.paste()
 
         reader.paste()
         (recovery,) = reader.wait_for("recovery_completed")
@@ -200,7 +200,7 @@ def test_slurm(tmp_path: Path) -> None:
         with reading("slurm", tmp_path, Path(sys.executable), {}, login, SLURM_CONF=config) as reader:
             reader.paste()
             reader.wait_for("recovery_completed", 2)  # the rehearsal, on two nodes
-            assert "RESTORABLE" in reader.paste()
+            assert "is in memory" in reader.paste()
             reader.wait_restorable(100)
 
             reader.paste()

@@ -16,7 +16,9 @@ def results(text: str) -> list[str]:
     return sorted(re.findall(r"^RESULT .*", text, re.MULTILINE))
 
 
-def assert_resumes_exactly(folder: Path, monkeypatch: pytest.MonkeyPatch, words: str, ranks: int, policy: str = "") -> Node:
+def assert_resumes_exactly(
+    folder: Path, monkeypatch: pytest.MonkeyPatch, words: str, ranks: int, policy: str = ""
+) -> Node:
     """The program is protected early, resumes near its kill in one attempt, and ends like a run without lmres."""
     name, *arguments = words.split()
     program = PROGRAMS / "large" / name
