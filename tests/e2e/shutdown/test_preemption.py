@@ -133,8 +133,8 @@ def drain_first(agents: Cluster) -> None:
 
 
 def test_the_stores_host_is_drained_and_then_evicted(tmp_path: Path) -> None:
-    files = f"{{directory: {tmp_path / 'files'}, interval_steps: 50}}"
-    settings = {"policy": f"checkpoint: {{interval_steps: 50, durable: {files}}}\n", "run_id": "again"}
+    files = f"{{directory: {tmp_path / 'files'}, interval_steps: 20}}"
+    settings = {"policy": f"checkpoint: {{interval_steps: 20, durable: {files}}}\n", "run_id": "again"}
     with running(tmp_path / "one", *LONG, env={**IN_CONTAINERS, "STEP_S": "0.5"}, **settings) as run:
         a, _, _ = run.cluster.form("a", "b", "s")
         run.wait_step(2)
