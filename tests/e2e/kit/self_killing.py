@@ -16,9 +16,7 @@ def results(text: str) -> list[str]:
     return sorted(re.findall(r"^RESULT .*", text, re.MULTILINE))
 
 
-def assert_resumes_exactly(
-    folder: Path, monkeypatch: pytest.MonkeyPatch, words: str, ranks: int, policy: str = ""
-) -> Node:
+def assert_resumes_exactly(folder: Path, monkeypatch: pytest.MonkeyPatch, words: str, ranks: int) -> Node:
     """The program is protected early, resumes near its kill in one attempt, and ends like a run without lmres."""
     name, *arguments = words.split()
     program = PROGRAMS / "large" / name
@@ -30,7 +28,7 @@ def assert_resumes_exactly(
 
     (folder / "protected").mkdir()
     monkeypatch.chdir(folder / "protected")
-    with kit.cluster(folder, program, *arguments, nnodes="1:1", nproc=ranks, policy=policy) as cluster:
+    with kit.cluster(folder, program, *arguments, nnodes="1:1", nproc=ranks) as cluster:
         node = cluster.start("a")
         assert node.wait_exit() == 0, node.log
     assert results(node.log) == expected, node.log

@@ -19,9 +19,7 @@ from tests.e2e.kit.self_killing import assert_resumes_exactly
     ],
 )
 def test_resumes_exactly(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, words: str, ranks: int) -> None:
-    # Without a module there is no batch to compare, so a step must have ended between the snapshot and the kill.
-    policy = "checkpoint: {interval_steps: 4}\n" * (words == "without_modules.py")
-    node = assert_resumes_exactly(tmp_path, monkeypatch, words, ranks, policy)
+    node = assert_resumes_exactly(tmp_path, monkeypatch, words, ranks)
     assert not node.events("protection_off", parts=["loss"])
 
 
