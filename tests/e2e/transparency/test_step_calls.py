@@ -13,7 +13,7 @@ MAX_CALLS = {"cpu": 60, "cuda": 75}
 """On a GPU, a step also records events, reads its results without waiting, and is timed by the device's clock."""
 
 
-@pytest.mark.parametrize(("device", "events"), [("cpu", 0), ("cuda", 7)])
+@pytest.mark.parametrize(("device", "events"), [("cpu", 0), ("cuda", 8)])
 def test_a_quiet_step_costs_the_same_whatever_its_size(tmp_path: Path, device: str, events: int) -> None:
     policy = "checkpoint: {interval_steps: 1000}\ndetection: {straggler: {windows: 1}}\n"
     with cluster(tmp_path, nnodes="1:1", nproc=2, policy=policy, program=(PROGRAM, device), env=ON_DEVICE) as made:
