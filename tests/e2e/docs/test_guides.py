@@ -123,7 +123,7 @@ def follow(guide: str, home: Path, python: Path, changes: Mapping[str, str]) -> 
         reader.paste()
         reader.wait_for("checkpoint_captured")
         safe = reader.wait_restorable(3)
-        assert "is in memory" in reader.paste()
+        assert "is on one host only" in reader.paste()
 
         reader.paste()
         (recovery,) = reader.wait_for("recovery_completed")
